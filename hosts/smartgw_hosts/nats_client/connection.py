@@ -1,7 +1,7 @@
 """A single connection to a NATS server.
 
-Unlike the NATS library's client, this connection keeps reading after an error, requires TLS when
-TLS is configured, and can drop a frozen server.
+Unlike the NATS library's client, this connection keeps reading after a malformed message, limits
+its write buffer, and can drop a frozen server.
 """
 
 import asyncio
@@ -141,7 +141,6 @@ class NatsConnection(Client):
         self._ps = _YieldingParser(self, before_batch)
         self._deliver = deliver
         self._on_refused = on_refused
-        self._wants_tls = True
         self.first_error: Exception | None = None
         self.subscription_refused = False
         self.peer_ip = ""
@@ -165,7 +164,6 @@ class NatsConnection(Client):
         Raises the library's exceptions. `first_error` and `last_error` may give a more specific
         cause.
         """
-        self._wants_tls = address.scheme == "tls" or tls is not None
         self.peer_ip = address.host
         options: dict[str, Any] = {**address.credentials()}
         if credentials is not None:
@@ -225,6 +223,8 @@ class NatsConnection(Client):
         )
 
     async def _on_error(self, error: Exception) -> None:
+        if isinstance(error, errors.SecureConnWantedError):
+            error = errors.Error("nats: TLS is configured but the server does not offer it")
         if self.first_error is None:
             self.first_error = error
         text = str(error)
@@ -263,14 +263,6 @@ class NatsConnection(Client):
             self._pongs.append(asyncio.get_running_loop().create_future())
             self._writer().write(b"PING\r\n")
 
-    async def _process_pong(self) -> None:
-        # A PONG may arrive after its waiter has timed out.
-        if self._pongs:
-            waiter = self._pongs.pop(0)
-            if not waiter.done():
-                waiter.set_result(True)
-            self._pings_outstanding = 0
-
     async def _process_msg(
         self, sid: int, subject: bytes, reply: bytes, data: bytes, headers: bytes
     ) -> None:
@@ -280,10 +272,7 @@ class NatsConnection(Client):
             self._deliver(subscription.subject, subject, data, reply, headers)
 
     def _connect_command(self) -> bytes:
-        # The library falls back to plaintext when the server does not request TLS.
-        if self._wants_tls and self._writer().get_extra_info("ssl_object") is None:
-            raise errors.Error("nats: TLS is configured but the server does not offer it")
-        if self._wants_tls:
+        if self._writer().get_extra_info("ssl_object") is not None:
             # The library upgrades to TLS behind the stream's back, so asyncio would log a warning
             # whenever the server closes the connection.
             self._writer().transport.get_protocol()._over_ssl = True

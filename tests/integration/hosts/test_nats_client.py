@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import inspect
 import logging
 import ssl
@@ -14,8 +15,8 @@ from datetime import UTC, datetime, timedelta
 from ipaddress import ip_address
 from pathlib import Path
 from typing import ClassVar
+from unittest.mock import AsyncMock
 
-import nats
 import nkeys
 import pytest
 import uvloop
@@ -420,21 +421,29 @@ async def test_servers_in_order_of_preference() -> None:
             await until(lambda: not nats_client.connected)
 
 
-async def test_other_cluster_servers_are_discovered() -> None:
-    """Servers that the configured server advertises are dialed when it goes down."""
+@pytest.mark.parametrize("scheme", ["nats", "tls"])
+async def test_other_cluster_servers_are_discovered(scheme: str, tmp_path: Path) -> None:
+    """Servers that the configured server advertises are dialed when it goes down.
+
+    The library ignores the list in the plaintext greeting, so with TLS the server must repeat it.
+    """
     ports = free_port(), free_port()
+    tls_config, tls = server_tls(tmp_path) if scheme == "tls" else ("", None)
 
     def cluster_config(number: int) -> str:
         return (
-            f"server_name: n{number}\ncluster {{ name: c, listen: 127.0.0.1:{ports[number]}, "
+            f"{tls_config}\nserver_name: n{number}\n"
+            f"cluster {{ name: c, listen: 127.0.0.1:{ports[number]}, "
             f'pool_size: -1, routes: ["nats-route://127.0.0.1:{ports[1 - number]}"] }}'
         )
 
     async with Nats(cluster_config(0)) as first, Nats(cluster_config(1)):
-        client = await nats.connect(first.url)
-        await until(lambda: client.discovered_servers)
-        await client.close()
-        async with running_client(first.url) as (nats_client, messages):
+        url = f"{scheme}://127.0.0.1:{first.port}"
+        # Wait until the cluster has formed, because a server announces later changes separately.
+        async with running_client(url, tls=tls) as (early_client, _):
+            await until(lambda: early_client.advertised)
+        async with running_client(url, tls=tls) as (nats_client, messages):
+            assert nats_client.advertised
             first.kill()
             await until(lambda: nats_client.counters["generations"] == 2)
             assert await round_trip(nats_client, messages, b"elsewhere")
@@ -497,11 +506,16 @@ def certificate(folder: Path) -> None:
     )
 
 
+def server_tls(folder: Path) -> tuple[str, ssl.SSLContext]:
+    """Return the TLS configuration of a server, and a context that trusts its certificate."""
+    certificate(folder)
+    config = f'tls {{ cert_file: "{folder}/cert.pem", key_file: "{folder}/key.pem" }}'
+    return config, ssl.create_default_context(cafile=folder / "cert.pem")
+
+
 async def test_tls(tmp_path: Path) -> None:
     """A TLS client reconnects after a restart and trusts only the configured CA."""
-    certificate(tmp_path)
-    config = f'tls {{ cert_file: "{tmp_path}/cert.pem", key_file: "{tmp_path}/key.pem" }}'
-    trusted = ssl.create_default_context(cafile=str(tmp_path / "cert.pem"))
+    config, trusted = server_tls(tmp_path)
     async with Nats(config) as server:
         url = f"tls://127.0.0.1:{server.port}"
         async with running_client(url, tls=trusted) as (nats_client, messages):
@@ -521,15 +535,29 @@ async def test_tls(tmp_path: Path) -> None:
 async def test_a_lost_tls_connection_is_no_error(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    certificate(tmp_path)
-    config = f'tls {{ cert_file: "{tmp_path}/cert.pem", key_file: "{tmp_path}/key.pem" }}'
-    trusted = ssl.create_default_context(cafile=str(tmp_path / "cert.pem"))
+    config, trusted = server_tls(tmp_path)
     async with Nats(config) as server:
         url = f"tls://127.0.0.1:{server.port}"
         async with running_client(url, tls=trusted) as (client, _):
             server.kill()
             await until(lambda: client.counters["dial_failures"] >= 1)
     assert "unexpected error" not in caplog.text
+
+
+@pytest.mark.parametrize("step", ["create_connection", "start_tls"])
+async def test_a_firewall_only_delays_the_connection(
+    step: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The library does not report a PermissionError in the same way as other errors."""
+    config, trusted = server_tls(tmp_path)
+    denied = AsyncMock(side_effect=PermissionError(errno.EPERM, "Operation not permitted"))
+    async with Nats(config) as server:
+        monkeypatch.setattr(asyncio.get_running_loop(), step, denied)
+        url = f"tls://127.0.0.1:{server.port}"
+        async with running_client(url, tls=trusted, up=False) as (client, _):
+            await until(lambda: "Operation not permitted" in client.last_error)
+            monkeypatch.undo()
+            await wait_connected(client)
 
 
 async def test_tls_is_never_downgraded(caplog: pytest.LogCaptureFixture) -> None:

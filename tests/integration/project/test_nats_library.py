@@ -19,9 +19,7 @@ def test_only_the_tested_minor_version_is_allowed(path: str) -> None:
     assert f"nats-py>={major}.{minor},<{major}.{minor + 1}" in dependencies
 
 
-@pytest.mark.parametrize(
-    "name", ["_process_pong", "_process_msg", "_connect_command", "_close", "_ping_interval"]
-)
+@pytest.mark.parametrize("name", ["_process_msg", "_connect_command", "_close", "_ping_interval"])
 def test_the_overridden_methods_exist(name: str) -> None:
     override = vars(NatsConnection)[name]
     original = getattr(Client, name)
@@ -39,7 +37,6 @@ async def test_the_private_attributes_exist() -> None:
         "_ping_interval_task",
         "_pings_outstanding",
         "_pongs",
-        "_pongs_received",
         "_ps",
         "_reading_task",
         "_server_info",
