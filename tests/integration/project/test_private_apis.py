@@ -103,8 +103,8 @@ def test_lexicon_lists_its_providers_and_their_options() -> None:
     """Once imported, lexicon warns when Hypothesis inspects it, so this runs in a subprocess."""
     script = """
 import argparse
-from lexicon._private.discovery import find_providers, load_provider_module
-installed = [name for name, available in find_providers().items() if available]
+from lexicon._private.discovery import find_missing_extras, find_providers, load_provider_module
+installed = [name for name in find_providers() if not find_missing_extras(name)]
 assert "cloudflare" in installed
 for name in installed:
     parser = argparse.ArgumentParser(add_help=False)
