@@ -5,6 +5,7 @@ module only if they use Sentinel or Redis Cluster.
 """
 
 import asyncio
+import logging
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
@@ -20,6 +21,9 @@ with hidden_package("opentelemetry"):
     from redis.backoff import NoBackoff
     from redis.cluster import parse_cluster_slots
     from redis.crc import key_slot
+
+# The package's debug messages include the server's replies, which may quote a password or a key.
+logging.getLogger("redis").setLevel(logging.INFO)
 
 _PARSER_ERRORS: Final = (ValueError, TypeError, LookupError, AttributeError, RecursionError)
 """What the package's parsers raise if a reply has the wrong shape."""
@@ -60,9 +64,6 @@ class _DialedConnection(Connection):
 
     async def send_command(self, *args: Any, **options: Any) -> None:
         if self._writer is not None:
-            if self._writer.is_closing():
-                # The package does not notice a reset, and uvloop would raise RuntimeError.
-                raise exceptions.ConnectionError
             self._replies.reply_bytes = 0
         # When compiled, our TLS layer accepts only a tuple, and the package would pass a list.
         await self.send_packed_command(tuple(self.pack_command(*args)), check_health=False)

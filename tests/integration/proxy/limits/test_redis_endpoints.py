@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import datetime
 import hashlib
+import logging
 import socket
 import ssl
 import struct
@@ -334,10 +335,13 @@ async def test_a_sentinel_that_requires_a_password() -> None:
         (b"secret\r\n", "the reply is malformed"),
         (b"", "the connection was closed"),
         pytest.param(b"$9999999\r\n" + bytes(2 << 20), "the reply is too large", id="large"),
-        pytest.param(b">1\r\n+a\r\n" * 5_000, "invalid reply to CLUSTER SLOTS", id="pushes"),
+        pytest.param(b">1\r\n+a\r\n" * 5_000, "the connection was closed", id="pushes"),
     ],
 )
-async def test_discovery_neither_retries_nor_quotes_the_server(answer: bytes, message: str) -> None:
+async def test_discovery_neither_retries_nor_quotes_the_server(
+    answer: bytes, message: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.DEBUG)
     commands = []
 
     async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -351,10 +355,11 @@ async def test_discovery_neither_retries_nor_quotes_the_server(answer: bytes, me
             await redis_discovery.connect(target, "c1", TIMEOUT)
     assert str(raised.value) == message
     assert commands == [pack(["AUTH", "secret"])]
+    assert "secret" not in caplog.text
 
 
-def test_a_reset_between_two_commands_is_a_store_error() -> None:
-    """Any other error would end the task that reconnects. Workers run on uvloop."""
+def test_a_reset_between_two_commands_opens_a_new_connection() -> None:
+    """Workers run on uvloop, which raises RuntimeError for a write to the old connection."""
     servers: list[asyncio.StreamWriter] = []
     clients: list[asyncio.Transport] = []
 
@@ -376,9 +381,6 @@ def test_a_reset_between_two_commands_is_a_store_error() -> None:
             servers[0].get_extra_info("socket").setsockopt(*reset_on_close)
             servers[0].transport.abort()
             await until(clients[0].is_closing)
-            with pytest.raises(StoreError) as raised:
-                await client.execute_command("PING")
-            assert raised.value.fault is StoreFault.CLOSED
             assert await client.execute_command("PING")
             servers[1].transport.abort()
 
