@@ -8,7 +8,7 @@ runs on gateways uses `smartgw.base.certificate_keys` instead of `peer_public_ke
 import hashlib
 import ssl
 
-from smartgw_hosts.key_exchange import offer_key_exchange
+from smartgw_hosts.key_exchange import CHEAP_GROUPS
 from smartgw_hosts.protocol.identity import KeyRefused, PublicKey
 
 HOST_PROTOCOL = "smartgw-host/1"
@@ -36,7 +36,7 @@ def pinned_client_context() -> ssl.SSLContext:
     """
     context = unverified_tls()
     context.minimum_version = ssl.TLSVersion.TLSv1_3
-    offer_key_exchange(context)
+    context.set_groups(CHEAP_GROUPS)
     return context
 
 

@@ -13,12 +13,7 @@ from smartgw.transport.downstream.certificates import ServerTls, load_pem
 from smartgw.transport.downstream.http1_server import Http1Downstream
 from smartgw.transport.downstream.listener import Listener
 from smartgw.transport.downstream.tls_server import PeerHandshakes, TlsTransport
-from smartgw_hosts.key_exchange import (
-    GROUPS,
-    SECP256R1,
-    read_hello,
-    restrict_key_exchange,
-)
+from smartgw_hosts.key_exchange import CHEAP_GROUPS
 from smartgw_hosts.protocol.identity import Identity
 
 if TYPE_CHECKING:
@@ -30,13 +25,13 @@ _NOT_BEFORE = datetime.datetime(2000, 1, 1, tzinfo=datetime.UTC)
 _NOT_AFTER = datetime.datetime(9999, 12, 31, 23, 59, 59, tzinfo=datetime.UTC)
 
 
-def peer_server_context(identity: Identity, cluster: str, group: int = SECP256R1) -> ssl.SSLContext:
-    """Return a TLS 1.3 context with this cluster's key, for one key exchange group."""
+def peer_server_context(identity: Identity, cluster: str) -> ssl.SSLContext:
+    """Return a TLS 1.3 context with this cluster's key."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     # A resumed session would present no certificate.
     context.num_tickets = 0
-    restrict_key_exchange(context, group)
+    context.set_groups(CHEAP_GROUPS)
     load_pem(context, _pem(identity, cluster))
     return context
 
@@ -45,16 +40,13 @@ class ClusterTls:
     """Presents the cluster's key to peers or hosts, and selects from the ALPN `protocols`."""
 
     def __init__(self, identity: Identity, cluster: str, protocols: Sequence[str] = ()) -> None:
-        self._contexts = {group: peer_server_context(identity, cluster, group) for group in GROUPS}
-        for context in self._contexts.values():
-            context.sslobject_class = ServerTls
-            context.set_alpn_protocols(protocols)
+        self._context = peer_server_context(identity, cluster)
+        self._context.sslobject_class = ServerTls
+        self._context.set_alpn_protocols(protocols)
 
     def accept(self, hello: bytes, incoming: ssl.MemoryBIO, outgoing: ssl.MemoryBIO) -> ServerTls:
-        """Return the TLS state for a new client, given the first bytes that it sent."""
-        group, _, _ = read_hello(hello)
-        tls = self._contexts[group].wrap_bio(incoming, outgoing, server_side=True)
-        return cast("ServerTls", tls)
+        """Return the TLS state for a new client. Every `hello` gets the same key."""
+        return cast("ServerTls", self._context.wrap_bio(incoming, outgoing, server_side=True))
 
 
 def placeholder_pem() -> bytes:

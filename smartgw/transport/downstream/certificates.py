@@ -1,6 +1,6 @@
 """Client-facing TLS contexts, created on first use.
 
-Each context takes 20 KiB and a millisecond to create. Creating them lazily keeps startup fast even
+Each context takes 24 KiB and a millisecond to create. Creating them lazily keeps startup fast even
 with 10,000 certificates.
 """
 
@@ -14,19 +14,15 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
 from smartgw.transport.downstream.certificate_budget import MIN_CACHED
+from smartgw.transport.downstream.client_hello import read_hello
 from smartgw_certs.selection import Certificate, CertificateIndex, choose
-from smartgw_hosts.key_exchange import (
-    GROUPS,
-    SECP256R1,
-    read_hello,
-    restrict_key_exchange,
-)
+from smartgw_hosts.key_exchange import CHEAP_GROUPS
 
 _LIBC: Final = ctypes.CDLL(None, use_errno=True)
 """Python builds that target old systems, such as conda's, lack `os.memfd_create`."""
 _MFD_CLOEXEC: Final = 1
 MAX_SESSIONS: Final = 64
-"""How many sessions OpenSSL may cache for each key exchange group. Each takes 1.1 KB."""
+"""How many sessions OpenSSL may cache. Each takes 1.1 KB."""
 _CIPHERS: Final = (
     "ECDHE-ECDSA-AES128-GCM-SHA256:ECDHE-RSA-AES128-GCM-SHA256:"
     "ECDHE-ECDSA-AES256-GCM-SHA384:ECDHE-RSA-AES256-GCM-SHA384:"
@@ -82,9 +78,10 @@ class ServerCertificates:
         self._protocols = list(protocols)
         self._index = index or CertificateIndex()
         self._peek: Lookup = lambda _: ()
-        self._contexts: OrderedDict[tuple[Certificate, int], ssl.SSLContext] = OrderedDict()
-        self._initial_contexts = {group: self._initial_context(group) for group in GROUPS}
-        self._session_contexts: dict[int, tuple[ssl.SSLContext, int]] = {}
+        self._contexts: OrderedDict[Certificate, ssl.SSLContext] = OrderedDict()
+        self._stateless_context = self._initial_context()
+        self._session_context = self._initial_context()
+        self._session_clients = 0
 
     def replace(self, removed: Iterable[Certificate], added: Iterable[Certificate]) -> None:
         """Remove and add certificates. The cost does not depend on the total number."""
@@ -97,9 +94,8 @@ class ServerCertificates:
             self._notify(certificate)
 
     def drop_contexts(self, certificate: Certificate) -> None:
-        """Release the contexts of a certificate that new clients no longer get."""
-        for group in GROUPS:
-            self._contexts.pop((certificate, group), None)
+        """Release the context of a certificate that new clients no longer get."""
+        self._contexts.pop(certificate, None)
 
     @property
     def cached(self) -> int:
@@ -120,7 +116,7 @@ class ServerCertificates:
     def set_placeholder(self, pem: bytes, *, without_sni: bool) -> None:
         """Set the certificate of last resort, and whether clients without SNI may get it."""
         self._placeholder_without_sni = without_sni
-        self._placeholder = self._context(SECP256R1)
+        self._placeholder = self._context()
         load_pem(self._placeholder, pem)
 
     def set_ordered_names(self, names: Iterable[str]) -> None:
@@ -159,16 +155,16 @@ class ServerCertificates:
 
     def accept(self, hello: bytes, incoming: ssl.MemoryBIO, outgoing: ssl.MemoryBIO) -> ServerTls:
         """Return the TLS state for a new client, given the first bytes that it sent."""
-        group, name, is_stateless = read_hello(hello)
+        name, is_stateless = read_hello(hello)
         if not is_stateless:
-            context = self._session_context(group)
+            context = self._next_session_context()
             tls = context.wrap_bio(incoming, outgoing, server_side=True)
             assert isinstance(tls, ServerTls)
             tls.initial_context = context
             return tls
         # Selecting the context up front is cheaper than switching during the handshake.
-        found = self._find(name.decode(), group) if name.isascii() and name else None
-        context = self._initial_contexts[group] if found is None else found[1]
+        found = self._find(name.decode()) if name.isascii() and name else None
+        context = self._stateless_context if found is None else found[1]
         tls = context.wrap_bio(incoming, outgoing, server_side=True)
         assert isinstance(tls, ServerTls)
         if found is not None:
@@ -176,24 +172,23 @@ class ServerCertificates:
             tls.server_name = name.lower()
         return tls
 
-    def _session_context(self, group: int) -> ssl.SSLContext:
+    def _next_session_context(self) -> ssl.SSLContext:
         """Return the initial context for a client whose session OpenSSL may cache.
 
         OpenSSL keeps up to 20,480 sessions in the context in which a handshake began, and Python
         can neither limit nor clear them. These clients therefore share a context that is replaced
         regularly. The other contexts, and with them the keys of session tickets, are unaffected.
         """
-        context, clients = self._session_contexts.get(group, (None, 0))
-        if context is None or clients >= MAX_SESSIONS:
-            context, clients = self._initial_context(group), 0
-        self._session_contexts[group] = context, clients + 1
-        return context
+        if self._session_clients >= MAX_SESSIONS:
+            self._session_context = self._initial_context()
+            self._session_clients = 0
+        self._session_clients += 1
+        return self._session_context
 
     def _choose(self, tls: ssl.SSLObject, name: str | None, _: ssl.SSLContext) -> int | None:
         """Choose the context for a server name. See `ssl.SSLContext.sni_callback`."""
         assert isinstance(tls, ServerTls)
-        # The key exchange group of the initial context still applies.
-        found = self._find(name, SECP256R1)
+        found = self._find(name)
         if found is None and self._placeholder is not None:
             if name is None and self._placeholder_without_sni:
                 tls.context = self._placeholder
@@ -208,38 +203,38 @@ class ServerCertificates:
         tls.server_name = (name or "").lower().encode(errors="replace")
         return None
 
-    def _find(self, name: str | None, group: int) -> tuple[Certificate, ssl.SSLContext] | None:
-        """Return the certificate for a server name, and its context for a key exchange group."""
+    def _find(self, name: str | None) -> tuple[Certificate, ssl.SSLContext] | None:
+        """Return the certificate for a server name, and its context."""
         now = time.time()
         while found := choose(self._index, name, self.base_domain, self._is_served, now):
-            context = self._context_for(found, group)
+            context = self._context_for(found)
             if context is not None:
                 return found, context
             self._index.remove(found)
         return None
 
-    def _context_for(self, certificate: Certificate, group: int) -> ssl.SSLContext | None:
+    def _context_for(self, certificate: Certificate) -> ssl.SSLContext | None:
         """Return the context for a certificate, or None if the certificate is invalid."""
-        context = self._contexts.get((certificate, group))
+        context = self._contexts.get(certificate)
         if context is None:
             loaded = certificate if certificate.load is None else certificate.load()
             if loaded is None:
                 return None
             if len(self._contexts) >= self._capacity:
                 self._contexts.popitem(last=False)
-            context = self._contexts[certificate, group] = self._context(group)
+            context = self._contexts[certificate] = self._context()
             load_pem(context, loaded.chain + loaded.key)
         else:
-            self._contexts.move_to_end((certificate, group))
+            self._contexts.move_to_end(certificate)
         return context
 
-    def _initial_context(self, group: int) -> ssl.SSLContext:
-        """Return the context that a key exchange group uses until the server name is known."""
-        context = self._context(group)
+    def _initial_context(self) -> ssl.SSLContext:
+        """Return a context to use until the server name is known."""
+        context = self._context()
         context.sni_callback = self._choose
         return context
 
-    def _context(self, group: int) -> ssl.SSLContext:
+    def _context(self) -> ssl.SSLContext:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.sslobject_class = ServerTls
         context.minimum_version = ssl.TLSVersion.TLSv1_2
@@ -250,7 +245,7 @@ class ServerCertificates:
         context.options |= ssl.OP_NO_RENEGOTIATION
         # With ECDSA, a session ticket costs more than the handshake that it saves.
         context.num_tickets = 0
-        restrict_key_exchange(context, group)
+        context.set_groups(CHEAP_GROUPS)
         return context
 
 

@@ -17,6 +17,7 @@ from smartgw.base.os import descriptors
 from smartgw.telemetry.counters import HandshakeFault
 from smartgw.transport.client_address import remote_address
 from smartgw.transport.downstream.certificates import ServerTls
+from smartgw.transport.downstream.client_hello import has_hello
 from smartgw.transport.downstream.listener import BaseListener, Listener
 from smartgw.transport.sockets import has_unread
 from smartgw.transport.timeouts import NEVER
@@ -24,7 +25,6 @@ from smartgw_hosts.http.buffer_budget import FULL_READ_BYTES
 from smartgw_hosts.http.reader import SizedReader
 from smartgw_hosts.http.tls import BATCH_BYTES, TlsLayer
 from smartgw_hosts.http.writer import BufferedWriter
-from smartgw_hosts.key_exchange import has_hello
 
 MAX_HANDSHAKES: Final = 500
 """Maximum number of handshakes in progress on a listener. Each takes 50 KiB of TLS state."""

@@ -1,4 +1,4 @@
-"""The key exchange groups that OpenSSL's own client gets from each kind of TLS listener."""
+"""The key exchange groups that clients get from each kind of TLS listener."""
 
 import os
 import re
@@ -10,9 +10,9 @@ from collections.abc import Callable
 import pytest
 
 from smartgw.transport.downstream.certificates import ServerCertificates, ServerTls
+from smartgw.transport.downstream.client_hello import has_hello
 from smartgw.transport.peer_tls import ClusterTls, placeholder_pem
-from smartgw_hosts.key_exchange import has_hello
-from smartgw_hosts.pinned_tls import pinned_client_context
+from smartgw_hosts.pinned_tls import pinned_client_context, unverified_tls
 from smartgw_hosts.protocol.identity import Identity
 from tests.support.processes.servers import WAIT_TIMEOUT
 
@@ -75,9 +75,10 @@ def test_default_client_needs_one_round_trip(accept: Accept) -> None:
     assert connect(accept) in (("X25519", 1), ("X25519MLKEM768", 1))
 
 
-def test_hosts_and_peers_need_one_round_trip(accept: Accept) -> None:
+def agree_in_one_round_trip(accept: Accept, context: ssl.SSLContext) -> str | None:
+    """Return the group that a client gets. Fails if the server asks for another key share."""
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
-    client = pinned_client_context().wrap_bio(to_client, to_server)
+    client = context.wrap_bio(to_client, to_server)
     with pytest.raises(ssl.SSLWantReadError):
         client.do_handshake()
     hello = to_server.read()
@@ -85,12 +86,36 @@ def test_hosts_and_peers_need_one_round_trip(accept: Accept) -> None:
     with pytest.raises(ssl.SSLWantReadError):
         accept(hello, to_server, to_client).do_handshake()
     client.do_handshake()
+    return client.group()
 
 
-@pytest.mark.needs("openssl")
+def test_hosts_and_peers_get_the_best_group(accept: Accept) -> None:
+    expected = "X25519MLKEM768" if HAS_HYBRID else "x25519"
+    assert agree_in_one_round_trip(accept, pinned_client_context()) == expected
+
+
+def test_a_gateway_without_the_hybrid_group_needs_one_round_trip(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("smartgw.transport.peer_tls.CHEAP_GROUPS", "X25519:P-256")
+    accept = ClusterTls(Identity.from_seed(b"1" * 32), "c1").accept
+    assert agree_in_one_round_trip(accept, pinned_client_context()) == "x25519"
+
+
 @pytest.mark.skipif(not HAS_HYBRID, reason="needs OpenSSL 3.5")
-def test_hybrid_group_is_accepted(accept: Accept) -> None:
-    assert connect(accept, "-groups", "X25519MLKEM768:X25519") == ("X25519MLKEM768", 1)
+@pytest.mark.parametrize(
+    ("groups", "expected"),
+    [
+        ("*X25519MLKEM768:*X25519", "X25519MLKEM768"),
+        ("X25519MLKEM768:*X25519", "x25519"),
+        ("*SecP384r1MLKEM1024:*ffdhe2048:*X25519", "x25519"),
+    ],
+)
+def test_a_cheap_key_share_is_used(accept: Accept, groups: str, expected: str) -> None:
+    """The `openssl` program may be older than Python's library, so Python is the client."""
+    context = unverified_tls()
+    context.set_groups(groups)
+    assert agree_in_one_round_trip(accept, context) == expected
 
 
 @pytest.mark.needs("openssl")
