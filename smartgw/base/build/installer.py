@@ -88,7 +88,8 @@ On Ubuntu, as root:
   add-apt-repository -y ppa:deadsnakes/ppa && apt-get install -y python3.15-venv
 On Debian and other systems without such a package, as root with micromamba (mamba.readthedocs.io):
   micromamba create -y -p /opt/python3.15 -c conda-forge python=3.15
-  ln -s /opt/python3.15/bin/python3.15 /usr/local/bin/"""
+  ln -s /opt/python3.15/bin/python3.15 /usr/local/bin/
+  rm -r /opt/python3.15/ssl/certs && ln -s /etc/ssl/certs /opt/python3.15/ssl/"""
 _EXAMPLES = f"""\
 examples:
   sudo ./install init --domain apps.example.com   install, and create the first gateway
