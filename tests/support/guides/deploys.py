@@ -8,6 +8,7 @@ from pathlib import Path, PurePath
 from typing import Literal, Self
 
 from tests.support.apps.framework_apps import FOLDER
+from tests.support.guides.guide_packages import PYTHON
 from tests.support.guides.reader import Command, Guide, Operator
 from tests.support.machines.internet import SystemdMachine
 from tests.support.processes.servers import find_binary
@@ -22,7 +23,7 @@ _UNIT = "/etc/systemd/system/shop@.service"
 _PACKAGES = "opt/django"
 _COLD_SECONDS = 4
 """How long a cold release takes to start, and again for its first page. A health check has 3."""
-_GUNICORN = f'PYTHONPATH=/{_PACKAGES} exec /usr/bin/python3 -m gunicorn "$@" --graceful-timeout 1'
+_GUNICORN = f'PYTHONPATH=/{_PACKAGES} exec {PYTHON} -m gunicorn "$@" --graceful-timeout 1'
 """The short timeout stops a hung release quickly, and cuts off what a deploy did not wait for."""
 _WORKERS = {
     # The workload's unruly visitors alone occupy more threads than the guide's example has.

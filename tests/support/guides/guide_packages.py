@@ -4,6 +4,7 @@ import os
 import re
 import shutil
 import subprocess
+import sys
 import sysconfig
 from dataclasses import replace
 from pathlib import Path
@@ -12,6 +13,9 @@ from tests.support.guides.reader import Command, Operator
 from tests.support.machines.internet import SystemdMachine
 from tests.support.paths import REPO
 from tests.support.processes.servers import find_binary
+
+PYTHON = Path(sys.base_prefix, f"bin/python3.{sys.version_info.minor}").resolve()
+"""The tests' interpreter, which machines with systemd see at the same path."""
 
 
 def on_own_disk(command: Command) -> Command:
@@ -50,12 +54,12 @@ def install_package(operator: Operator, name: str, environment: str = "/opt/smar
     machine.run(f"ln -sf {environment}/bin/smartgw /usr/local/bin/smartgw")
 
 
-def download_dependencies(folder: Path) -> Path:
-    """Download the locked packages for the system's Python, which the machines use."""
-    subprocess.run(["/usr/bin/python3", "-m", "venv", folder / "tools"], check=True)
+def download_dependencies(folder: Path, source: Path = REPO, python: Path | str = PYTHON) -> Path:
+    """Download the packages that a source tree's installer needs with a Python."""
+    subprocess.run([python, "-m", "venv", folder / "tools"], check=True)
     download = (folder / "tools/bin/pip", "download", "--quiet", "--no-deps", "--dest", folder)
     for name in ("build", "gateway"):
-        subprocess.run([*download, "-r", REPO / f"infra/locks/{name}.lock"], check=True)
+        subprocess.run([*download, "-r", source / f"infra/locks/{name}.lock"], check=True)
     shutil.rmtree(folder / "tools")
     return folder
 
@@ -70,8 +74,14 @@ def add_clone(machine: SystemdMachine, dependencies: Path) -> None:
     add_package_index(machine, dependencies)
 
 
+def add_python(machine: SystemdMachine) -> None:
+    """Put a supported Python on the PATH, next to the system's `python3`."""
+    machine.run(f"ln -s {PYTHON} /usr/local/bin/")
+
+
 def add_package_index(machine: SystemdMachine, dependencies: Path) -> None:
-    """Let pip find the downloaded dependencies, and take this checkout off the PATH."""
+    """Give the installer its dependencies and its Python, and take this checkout off the PATH."""
+    add_python(machine)
     shutil.copytree(dependencies, machine.disk / "index", copy_function=os.link)
     (machine.root / "etc/pip.conf").write_text("[global]\nno-index=1\nfind-links=/var/lib/index\n")
     machine.run("ln -s /usr/bin/python3 /usr/local/bin/python")
