@@ -36,7 +36,7 @@ jobs:
       - name: Build and scan
         run: |
           PATH=$PATH:$MAMBA_ROOT_PREFIX/envs/release/bin
-          ./run release build --image docker.io/library/debian:trixie-slim
+          ./run release build --image docker.io/library/python:3.15-slim-trixie
           # This folder exists only if the scan passed and the tag matches the version.
           mv "dist/${GITHUB_REF_NAME#v}" release
 

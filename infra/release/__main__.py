@@ -29,7 +29,7 @@ EXAMPLES = """\
 examples:
   ./run release build
   ./run release build --python python3.15
-  ./run release build --image debian:trixie-slim
+  ./run release build --image python:3.15-slim-trixie
   ./run release gate dist/0.1.0-unchecked-1 --database ~/osv
 
 exit codes: 0 passed, 1 refused, unchecked or failed, 2 wrong usage
@@ -148,7 +148,7 @@ def _parser() -> argparse.ArgumentParser:
         help="interpreters to build compiled wheels for (default: the current one)",
     )
     builds.add_argument(
-        "--image", metavar="BASE", help="also build the image on this Debian 13 base"
+        "--image", metavar="BASE", help="also build the image from this official Python image"
     )
     builds.add_argument(
         "--out", type=Path, default=Path("dist"), help="output directory (default: dist)"

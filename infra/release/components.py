@@ -1,11 +1,13 @@
 """Prints the components of an installation as CycloneDX 1.6, each with its licenses.
 
 `python components.py [ROOT]`, run by the Python of that installation. ROOT is the file system of an
-image, whose Debian packages are listed too. The list has no date, so that builds can be repeated.
+image, whose Python and Debian packages are listed too. The list has no date, so that builds can be
+repeated.
 """
 
 import email
 import json
+import platform
 import re
 import sys
 from collections.abc import Iterable, Iterator
@@ -73,6 +75,11 @@ def dashboard_libraries() -> Iterator[Component]:
         yield _component("npm", name, version, [{"expression": license}])
 
 
+def interpreter() -> Component:
+    """Return Python itself, which no Debian package of the image contains."""
+    return _component("generic", "python", platform.python_version(), [{"expression": "PSF-2.0"}])
+
+
 def debian_packages(root: Path) -> Iterator[Component]:
     """Yield an image's Debian packages, with the source package that advisories refer to."""
     for status in (root / "var/lib/dpkg/status.d").iterdir():
@@ -122,6 +129,6 @@ def _properties(**values: str) -> list[dict[str, str]]:
 
 
 if __name__ == "__main__":
-    image_packages = debian_packages(Path(sys.argv[1])) if sys.argv[1:] else ()
+    image_packages = [interpreter(), *debian_packages(Path(sys.argv[1]))] if sys.argv[1:] else []
     listed = [*python_packages(), *native_components(), *dashboard_libraries(), *image_packages]
     print(json.dumps(build_sbom(listed), indent=1))

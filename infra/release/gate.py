@@ -156,7 +156,7 @@ def _package(component: Mapping[str, Any]) -> Package:
     kind = component["purl"].removeprefix("pkg:").partition("/")[0]
     name, version = component["name"], component["version"]
     # C programs have no ecosystem of their own, so we use distributors that follow upstream.
-    if (kind, name) == ("generic", "valkey"):
+    if kind == "generic" and name in ("python", "valkey"):
         return Package("Bitnami", name, version)
     if (kind, name) == ("generic", "nghttp2"):
         return Package(DEBIAN_TESTING, name, f"{version}-1")

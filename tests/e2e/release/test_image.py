@@ -1,12 +1,13 @@
 """Builds the infra/docker image and runs it as its own user with a read-only root.
 
-Buildah builds the image without a container engine, on a minimal Debian that substitutes for the
-Dockerfile's base image. The upgrade starts from the archive that PREVIOUS_IMAGE names, or
-from the new image if the variable is not set.
+Buildah builds the image without a container engine, on a minimal Debian with the running Python,
+which substitutes for the Dockerfile's base image. The upgrade starts from the archive that
+PREVIOUS_IMAGE names, or from the new image if the variable is not set.
 """
 
 import json
 import os
+import platform
 import re
 import subprocess
 import sys
@@ -28,6 +29,7 @@ from tests.support.gateways.gateway import Cluster, Gateway
 from tests.support.gateways.generations import restore, signal_and_wait
 from tests.support.paths import REPO
 from tests.support.processes.servers import Nats
+from tests.support.release.python_prefix import copy_python
 from tests.support.state.state_stores import BUCKET
 
 pytestmark = [
@@ -39,11 +41,12 @@ pytestmark = [
 
 LoadedImage = tuple[Path, dict[str, Any]]
 """An image's root directory and its runtime configuration."""
-BASE = "localhost/debian:trixie-slim"
+BASE = "localhost/python:3.15-slim-trixie"
 MAX_IMAGE_MIB = 200
 """The maximum total size of the image."""
 NATS_MARKER = b"from the NATS image"
-PACKAGES = "ca-certificates"
+PACKAGES = "ca-certificates,libffi8,libmpdec4,netbase,tzdata"
+"""What the official image adds to Debian, apart from libraries that our image leaves out."""
 INSIDE = """\
 set -e
 root=$0 data=$1 ours=$2 bus=$3 user=$4 variables=$5
@@ -92,12 +95,15 @@ class Images:
         return done.stdout.strip()
 
     def make_base(self, name: str) -> None:
-        """Build substitutes for the official Debian and NATS images."""
+        """Build substitutes for the official Python and NATS images."""
         system = self.folder / "base.tar"
         mirror = ["mmdebstrap", "--quiet", "--variant=minbase", f"--include={PACKAGES}", "trixie"]
         subprocess.run([*mirror, str(system)], check=True)
         base_container = self("from", "scratch")
         self("add", "--quiet", base_container, str(system), "/")
+        # The official Python has Expat built in, and takes every other library from Debian.
+        copy_python(self.folder / "python", ["expat"])
+        self("copy", "--quiet", base_container, str(self.folder / "python"), "/usr/local")
         self("commit", "--quiet", "--rm", base_container, name)
         system.unlink()
         server = self.folder / "nats-server"
@@ -194,6 +200,7 @@ def test_the_image_names_its_source_builder_and_licenses(built: LoadedImage) -> 
     )
     components = json.loads((root / artifacts.COMPONENTS).read_bytes())["components"]
     assert [component for component in components if not component["licenses"]] == []
+    assert f"pkg:generic/python@{platform.python_version()}" in {c["purl"] for c in components}
     assert "@sha256:" in image["Labels"]["io.smartgw.builder"]
 
 
@@ -212,6 +219,7 @@ def test_the_image_is_minimal_and_unprivileged(built: LoadedImage) -> None:
     assert int(image["User"]) != 0
     tool = re.compile(r"(ba|da)?sh|busybox|perl|(.*-)?g?cc(-\d+)?|pip[\d.]*|apt.*|dpkg.*")
     assert not [path.name for path in root.rglob("*bin/*") if tool.fullmatch(path.name)]
+    assert not [*root.rglob("pip"), *root.rglob("pip-*")]
     count = "import ssl; print(len(ssl.create_default_context().get_ca_certs()))"
     python = ("env", "-u", "SSL_CERT_FILE", "chroot", root, "/opt/smartgw/bin/python")
     # A new volume inherits the owner of its mount point.

@@ -24,6 +24,7 @@ ADVISORIES = [
     ("CVE-2025-30215", "Go", "github.com/nats-io/nats-server/v2", "2.10.27", "AV:N/AC:L/PR:L"),
     ("CVE-2023-39325", "Go", "stdlib", "1.21.3", "AV:N/AC:L/PR:N"),
     ("CVE-2025-49844", "Bitnami", "valkey", "8.0.6", "AV:N/AC:L/PR:L"),
+    ("CVE-2023-24329", "Bitnami", "python", "3.11.4", "AV:N/AC:L/PR:N"),
     ("CVE-2023-44487", "Debian:14", "nghttp2", "1.57.0-1", "AV:N/AC:L/PR:N"),
 ]
 """The ID, ecosystem, package, fixed version and attack vector of each advisory."""
@@ -86,20 +87,20 @@ def test_a_known_vulnerability_blocks_a_release(tmp_path: Path, database: Path) 
     ("versions", "findings"),
     [
         pytest.param((), 0, id="installed"),
-        pytest.param(("2.10.25", "1.21.2", "8.0.5", "1.55.1"), 4, id="vulnerable"),
-        pytest.param(("2.10.27", "1.21.3", "8.0.6", "1.57.0"), 0, id="just fixed"),
+        pytest.param(("2.10.25", "1.21.2", "8.0.5", "1.55.1", "3.11.3"), 5, id="vulnerable"),
+        pytest.param(("2.10.27", "1.21.3", "8.0.6", "1.57.0", "3.11.4"), 0, id="just fixed"),
     ],
 )
 def test_bundled_programs_are_scanned_by_their_upstream_versions(
     tmp_path: Path, database: Path, versions: tuple[str, ...], findings: int
 ) -> None:
-    """NATS, its Go runtime, Valkey and nghttp2 can each block a release."""
-    listed = [*components.native_components()]
+    """NATS, its Go runtime, Valkey, nghttp2 and Python can each block a release."""
+    listed = [*components.native_components(), components.interpreter()]
     for component, version in zip(listed, versions, strict=False):
         component["version"] = version
     (tmp_path / "components.cdx.json").write_text(json.dumps({"components": listed}))
     _, report = gate.check(tmp_path, database, {}, date.today())
-    assert f"4 components, {findings} of {findings} findings stop it" in report
+    assert f"5 components, {findings} of {findings} findings stop it" in report
 
 
 @pytest.mark.parametrize(

@@ -1,8 +1,8 @@
 """Assembles the container image for tests, without a registry, a container engine or a compiler.
 
 The image has the system files, packages and runtime configuration of infra/docker/Dockerfile, but
-it is made of Debian 12, its data path is not compiled, and its NATS comes from the lock file.
-tests/e2e/release/test_image.py tests the Dockerfile itself.
+it is made of Debian 12 and the running Python, its data path is not compiled, and its NATS comes
+from the lock file. tests/e2e/release/test_image.py tests the Dockerfile itself.
 
 The system and the dependencies are cached layers, so a source change costs about two seconds.
 `python -m tests.support.release.image` prints the path of an up-to-date archive.
@@ -16,6 +16,7 @@ import os
 import platform
 import re
 import shutil
+import ssl
 import subprocess
 import sys
 import tarfile
@@ -28,6 +29,7 @@ from typing import Any
 import pytest
 
 from tests.support.paths import DOWNLOADS, REPO
+from tests.support.release.python_prefix import PYTHON, copy_python
 
 IMAGE = "localhost/smartgw:test"
 """The name under which the archive loads."""
@@ -36,10 +38,10 @@ _CACHE = DOWNLOADS / "image"
 _DOCKERFILE = REPO / "infra/docker/Dockerfile"
 _SYSTEM_SCRIPT = REPO / "infra/docker/system.sh"
 _LOCK = REPO / "requirements.lock"
-_PYTHON = "/usr/bin/python3.11"
-"""Debian's Python, which the image contains too."""
+_LIBRARIES = ("crypto", "expat", "mpdec", "sqlite3", "ssl", "z", "zstd")
+"""The libraries that Python may need in a newer version than Debian 12 has."""
 _VENV = "opt/smartgw"
-_SITE_PACKAGES = f"{_VENV}/lib/python3.11/site-packages"
+_SITE_PACKAGES = f"{_VENV}/lib/{PYTHON}/site-packages"
 _ENTRY_POINT = f"""\
 #!/{_VENV}/bin/python
 import sys
@@ -89,8 +91,8 @@ def runtime_config() -> dict[str, Any]:
 
 
 def _cached_layer(recipe: Path, install: Callable[[Path], None]) -> Path:
-    """Return the layer that `install` fills, rebuilding it only when `recipe` has changed."""
-    layer = _CACHE / f"{recipe.stem}-{_digest(recipe)[:12]}.tar"
+    """Return the layer that `install` fills, rebuilding it only for a new `recipe` or Python."""
+    layer = _CACHE / f"{recipe.stem}-{_digest(recipe)[:12]}-{platform.python_version()}.tar"
     if not layer.exists():
         with tempfile.TemporaryDirectory() as root:
             install(Path(root))
@@ -99,18 +101,30 @@ def _cached_layer(recipe: Path, install: Callable[[Path], None]) -> Path:
 
 
 def _install_system(root: Path) -> None:
-    _run(_SYSTEM_SCRIPT, root)
+    with tempfile.TemporaryDirectory() as prefix:
+        copy_python(Path(prefix), _LIBRARIES)
+        _run(_SYSTEM_SCRIPT, root, prefix)
+    # An OpenSSL that came with Python looks for the trusted certificates in its own folder.
+    trusted = root / ssl.get_default_verify_paths().openssl_cafile.lstrip("/")
+    if not trusted.is_symlink():
+        trusted.parent.mkdir(parents=True, exist_ok=True)
+        trusted.symlink_to("/etc/ssl/certs/ca-certificates.crt")
 
 
 def _install_dependencies(root: Path) -> None:
     python = root / _VENV / "bin/python"
     locked = ("install", "--no-deps", "--require-hashes", "-r", _LOCK)
-    _run(_PYTHON, "-m", "venv", "--without-pip", root / _VENV)
+    _run(sys.executable, "-m", "venv", "--without-pip", root / _VENV)
     if shutil.which("uv"):
         _run("uv", "pip", *locked, "--python", python)
     else:
         _run(sys.executable, "-m", "pip", "--python", python, *locked, "--no-compile")
     _compile(root)
+    # The same Python has another path inside the image.
+    (root / _VENV / "pyvenv.cfg").write_text("home = /usr/local/bin\n")
+    for link in [*python.parent.glob("python*")]:
+        link.unlink()
+        link.symlink_to(f"/usr/local/bin/{PYTHON}")
 
 
 def _project_layer() -> Path:
@@ -135,7 +149,7 @@ def _project_layer() -> Path:
 
 
 def _compile(root: Path) -> None:
-    _run(_PYTHON, "-m", "compileall", "-q", "-s", root, "-p", "/", root / _SITE_PACKAGES)
+    _run(sys.executable, "-m", "compileall", "-q", "-s", root, "-p", "/", root / _SITE_PACKAGES)
 
 
 def _pack(root: Path, layer: Path) -> Path:
