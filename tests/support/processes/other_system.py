@@ -59,7 +59,6 @@ def imitate(platform: str) -> None:
     for module in ("ctypes", "getpass", "shutil", "tempfile", "urllib.request", "uuid"):
         importlib.import_module(module)
     sysconfig.get_config_vars()
-    asyncio.get_event_loop_policy()
     remove(LINUX_ONLY)
     sys.addaudithook(hide_linux_files)
     os.environ["SMARTGW_NATIVE"] = "off"

@@ -111,7 +111,7 @@ async def test_signing_out_ends_a_links_session_on_every_gateway(
             token = await dashboard.page.evaluate(f"sessionStorage.getItem('{TOKEN_KEY}')")
             assert whoami_status(second, token) == 200
             await dashboard.click("Sign out")
-            await dashboard.wait_text("smartgw dashboard")
+            await dashboard.wait_text("Sign in", "h1")
             assert whoami_status(first, token) == 401
             # Signing out waits only briefly, and only for gateways that have already reported.
             wait_until(lambda: whoami_status(second, token) == 401)
