@@ -8,6 +8,7 @@ import json
 import math
 import sys
 from collections.abc import Mapping
+from itertools import accumulate
 
 
 def exceeds_value_limit(data: bytes, values: int) -> bool:
@@ -17,10 +18,10 @@ def exceeds_value_limit(data: bytes, values: int) -> bool:
     """
     if len(data) <= values or data.count(b",") + data.count(b"{") <= values:
         return False
-    plain = data.replace(b"\\\\", b"").replace(b'\\"', b"")
+    plain = _without_escaped_quotes(data)
     if plain.count(b'"') > 2 * values:
         return True
-    outside_strings = b"".join(plain.split(b'"')[::2])
+    outside_strings = _outside_strings(plain)
     return outside_strings.count(b",") + outside_strings.count(b"{") > values
 
 
@@ -31,6 +32,8 @@ def parse_object(data: bytes, values: int = sys.maxsize) -> dict[str, object]:
     """
     if exceeds_value_limit(data, values):
         raise ValueError(f"has more than {values} values")
+    if _is_too_deep(data):
+        raise ValueError("nested too deeply")
     decoder = _DECODER
     if len(data) > _MAX_DIGITS and b"0" * _MAX_DIGITS in data.translate(_AS_ZERO):
         decoder = _LONG_NUMBER_DECODER
@@ -45,12 +48,8 @@ def parse_object(data: bytes, values: int = sys.maxsize) -> dict[str, object]:
         raise ValueError("has a lone surrogate") from None
     except json.JSONDecodeError as error:
         raise ValueError(f"not JSON: {error.msg} at character {error.pos}") from None
-    except RecursionError:
-        raise ValueError("nested too deeply") from None
     if not isinstance(value, dict):
         raise ValueError("not a JSON object")
-    if len(data) > _MAX_DEPTH and data.count(b"[") + data.count(b"{") > _MAX_DEPTH:
-        _check_depth(value)
     return value
 
 
@@ -62,18 +61,20 @@ def check_exact_fields(document: Mapping[str, object], known: frozenset[str]) ->
         raise ValueError(f"{mismatch[:40]!a}: {problem}")
 
 
-def _check_depth(document: dict[str, object]) -> None:
-    level: list[dict[str, object] | list[object]] = [document]
-    for _ in range(_MAX_DEPTH):
-        level = [
-            child
-            for parent in level
-            for child in (parent.values() if isinstance(parent, dict) else parent)
-            if isinstance(child, (dict, list))
-        ]
-        if not level:
-            return
-    raise ValueError("nested too deeply")
+def _without_escaped_quotes(data: bytes) -> bytes:
+    return data.replace(b"\\\\", b"").replace(b'\\"', b"")
+
+
+def _outside_strings(plain: bytes) -> bytes:
+    return b"".join(plain.split(b'"')[::2])
+
+
+def _is_too_deep(data: bytes) -> bool:
+    if len(data) <= _MAX_DEPTH or data.count(b"[") + data.count(b"{") <= _MAX_DEPTH:
+        return False
+    structure = _outside_strings(_without_escaped_quotes(data))
+    changes = structure.translate(_AS_DEPTH_CHANGE, _NOT_BRACKETS)
+    return _MAX_DEPTH + 1 in accumulate(memoryview(changes).cast("b"))
 
 
 def _no_duplicates(pairs: list[tuple[str, object]]) -> dict[str, object]:
@@ -100,8 +101,10 @@ def _bounded_int(text: str) -> int:
     return int(text)
 
 
-# The parser's own limit depends on the Python version, and all gateways must agree.
+# The parser's own limit is the size of the stack, and filling that takes milliseconds.
 _MAX_DEPTH = 512
+_AS_DEPTH_CHANGE = bytes.maketrans(b"[{]}", b"\x01\x01\xff\xff")
+_NOT_BRACKETS = bytes(range(256)).translate(None, b"[{]}")
 # Parsing an integer takes quadratic time, and no valid number has this many digits.
 _MAX_DIGITS = 400
 _AS_ZERO = bytes.maketrans(b"123456789", b"000000000")

@@ -58,3 +58,13 @@ def test_any_bytes_give_an_object_or_a_value_error(data: bytes) -> None:
     """No NATS payload can raise any other exception."""
     with contextlib.suppress(ValueError):
         assert parse_object(data) == json.loads(data)
+
+
+@pytest.mark.parametrize("text", ["[" * 600, '\\"' + "{" * 600, "]" * 600 + "\\"])
+def test_brackets_in_strings_do_not_count_toward_the_depth(text: str) -> None:
+    def nested(depth: int) -> bytes:
+        return f'{{"a":{json.dumps(text)},"b":{"[" * depth}{"]" * depth}}}'.encode()
+
+    assert parse_object(nested(511))["a"] == text
+    with pytest.raises(ValueError, match="nested too deeply"):
+        parse_object(nested(512))
