@@ -125,11 +125,21 @@ def test_unlisted_gateway_reports_the_problem(clusters: list[Cluster], tmp_path:
     assert gateway.ready(), "a new cluster starts before it is listed"
 
 
+def critical_problems(gateway: Gateway) -> list[tuple[str, str]]:
+    """Return the ID and the start of each critical problem, including those that are resolved."""
+    problems = get_json(gateway, "/api/v3/problems")[1]["problems"]
+    return [(item["id"], item["since"]) for item in problems if item["severity"] == "critical"]
+
+
 @pytest.mark.extended
 def test_a_gone_cluster_is_unready_and_raises_no_false_alarms(tmp_path: Path) -> None:
     with Federation(tmp_path, ("east", "west")) as federation:
         east, west = federation.gateways.values()
         federation.host("east", federation.app("east"))
+        # The gateway that starts first may rightly report the other one until its next check.
+        time.sleep(2 * PEER_CHECK_INTERVAL)
+        wait_until(lambda: "cluster_unreachable" not in east.problems() | west.problems())
+        at_start = critical_problems(east), critical_problems(west)
         federation.update_directory(changed={"west": {"state": "draining"}})
         assert west.ready()
 
@@ -142,7 +152,7 @@ def test_a_gone_cluster_is_unready_and_raises_no_false_alarms(tmp_path: Path) ->
         for gateway in (east, west):
             problems = get_json(gateway, "/api/v3/problems")[1]["problems"]
             assert "directory_error" in {problem["id"] for problem in problems}
-            assert [problem for problem in problems if problem["severity"] == "critical"] == []
+        assert (critical_problems(east), critical_problems(west)) == at_start
 
         federation.update_directory()
         assert west.ready()
