@@ -40,8 +40,9 @@ for path in /sys/fs/cgroup/*/ /sys/fs/cgroup; do
 done
 for path in /proc/sys/vm /proc/sys/kernel; do mount --bind $path $path; read_only $path; done
 for path in /run /dev/shm; do mount -t tmpfs none $path; done
-# containerd would create this directory on the real machine.
-mount -t tmpfs none /opt
+# containerd would create a directory here on the real machine. Python may be installed here too.
+mount --rbind /opt /opt
+read_only /opt
 ln -s /var/lib/engine.sock /run/docker.sock
 """
 _DOCKER_CONFIG = {
