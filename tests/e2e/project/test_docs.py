@@ -95,7 +95,7 @@ SYSTEM_PROGRAMS = {
     "uvicorn",
 }
 SYSTEM_PROGRAMS |= {"gunicorn", "node", "sh", "ssh", "git", "mkdir", "sha256sum", "head", "cd", "."}
-SYSTEM_PROGRAMS |= {"apt-get", "cosign", "ln", "nginx", "rclone"}
+SYSTEM_PROGRAMS |= {"apt-get", "cosign", "ln", "micromamba", "nginx", "python3.15", "rclone"}
 SYSTEM_PROGRAMS |= {"grep", "printf", "prometheus", "promtool", "tail"}
 SYSTEM_PROGRAMS |= {"bash", "nft", "openapi-python-client", "venv/bin/pip", "venv/bin/python"}
 SYSTEM_PROGRAMS |= {"awk", "chmod", "chown", "diff", "jq", "mv", "rm"}
