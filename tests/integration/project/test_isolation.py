@@ -12,6 +12,7 @@ from smartgw.base.os.scratch import ENDPOINT_FILE, ScratchFolder
 from smartgw_hosts.files import write_atomic
 from tests.support.demo.running_demo import plant_demo
 from tests.support.paths import REPO
+from tests.support.processes.servers import free_port
 from tests.support.startup.sitecustomize import ROOT_VARIABLE, SYSTEM_PATHS
 
 PROBE = """
@@ -128,3 +129,15 @@ def test_hanging_tests_end(tmp_path: Path) -> None:
     assert "test_event_loop FAILED" in output
     assert "test_teardown ERROR" in output
     assert "in test_unstoppable" in output  # the stack at which the process was ended
+
+
+def test_another_test_process_does_not_get_a_reserved_port() -> None:
+    reserved = free_port()
+    script = f"""
+from tests.support import isolation
+isolation.isolate()
+from tests.support.processes import servers
+servers._PORTS = iter(range({reserved}, 65_536))
+print(servers.free_port())
+"""
+    assert int(subprocess.check_output([sys.executable, "-c", script], cwd=REPO)) > reserved
