@@ -54,12 +54,9 @@ def _ports() -> Iterator[int]:
 
 _PORTS = _ports()
 # Each byte of this file stands for a port. Locking it reserves the port until this process exits.
-# All test processes must find the same file, although each has its own temporary directory.
-_SHARED_TEMP = os.environ.get("PYTEST_DEBUG_TEMPROOT") or tempfile.gettempdir()
+# It is not in TMPDIR, because each test process has its own.
 _PORT_LOCK_FD = os.open(
-    os.path.join(_SHARED_TEMP, f"smartgw-test-ports-{os.getuid()}"),
-    os.O_RDWR | os.O_CREAT | os.O_CLOEXEC,
-    0o600,
+    f"/tmp/smartgw-test-ports-{os.getuid()}", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600
 )
 
 
