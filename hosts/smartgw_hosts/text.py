@@ -10,6 +10,8 @@ import ssl
 from pathlib import Path
 from typing import BinaryIO, Final
 
+from smartgw_hosts.verified_tls import verified_tls
+
 MAX_BYTES: Final = 1 << 20
 NOT_UTF8: Final = "not UTF-8 text; save it as UTF-8"
 
@@ -42,7 +44,7 @@ def read_text(
 def trusting(ca_file: Path | str | None) -> ssl.SSLContext:
     """Return a client context that trusts the certificates in a file, or else the system's."""
     try:
-        return ssl.create_default_context(cafile=ca_file)
+        return verified_tls(cafile=ca_file)
     except ssl.SSLError:
         read_text(Path(ca_file or ""))  # OpenSSL does not say when the encoding is the cause.
         raise OSError(errno.EINVAL, "contains no PEM certificates", str(ca_file)) from None

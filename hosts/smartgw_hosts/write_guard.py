@@ -37,6 +37,7 @@ from smartgw_hosts.protocol.placement import (
 )
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.tasks import BackgroundService, wait_at_most
+from smartgw_hosts.verified_tls import verified_tls
 
 POLL_INTERVAL: Final = 5.0
 """Maximum seconds between polls. Jitter shortens each interval by up to 10%."""
@@ -467,5 +468,5 @@ def _sources(gateways: Sequence[str], tls: ssl.SSLContext | None) -> tuple[Clust
         except AddressRefused as refused:
             raise ValueError(f"gateway {quote_url(text)} {refused}") from None
     if tls is None and any(address.scheme == "https" for address in addresses):
-        tls = ssl.create_default_context()
+        tls = verified_tls()
     return tuple(ClustersSource(address, tls) for address in addresses)

@@ -37,6 +37,7 @@ from smartgw.client.suggest import did_you_mean
 from smartgw.client.terminal import confirm
 from smartgw_hosts import system
 from smartgw_hosts.protocol.addresses import split_url
+from smartgw_hosts.verified_tls import verified_tls
 
 if TYPE_CHECKING:
     from smartgw.client.api_types import Get, Pages, Post, Put
@@ -422,7 +423,7 @@ def _connect(
                 f"{addresses.host}; use https://, or pass the IP address directly"
             )
         if tls and endpoint.connect is None:
-            context = ssl.create_default_context(cadata=endpoint.ca)
+            context = verified_tls(cadata=endpoint.ca)
             sock = context.wrap_socket(sock, server_hostname=host)
     except BaseException:
         sock.close()

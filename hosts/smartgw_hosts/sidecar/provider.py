@@ -18,6 +18,7 @@ from smartgw_hosts.protocol.model_calls import VERSION, is_versioned_model_call
 from smartgw_hosts.sidecar.loopback import LoopbackAddresses
 from smartgw_hosts.sidecar.options import AppAddress
 from smartgw_hosts.text import read_text, trusting
+from smartgw_hosts.verified_tls import verified_tls
 
 CHECK_TIMEOUT: Final = 3.0
 """The default timeout for the health check's response head, in seconds."""
@@ -136,7 +137,7 @@ class Provider:
             address = AppAddress(address.scheme, address.host, address.port)
         https = address.scheme == "https"
         if https and self._context is None:
-            self._context = ssl.create_default_context()
+            self._context = verified_tls()
         self.address: AppAddress = address
         self._versioned_base = has_api_version(address.base_path)
         self.tls = self._context if https else None

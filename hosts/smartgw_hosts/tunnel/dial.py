@@ -42,6 +42,7 @@ from smartgw_hosts.tunnel.handshake import (
 from smartgw_hosts.tunnel.headers import header_pairs
 from smartgw_hosts.tunnel.key_chain import CHAIN_HEADER, KeyLink, read_chain
 from smartgw_hosts.tunnel.pins import PinnedKeys
+from smartgw_hosts.verified_tls import verified_tls
 
 _BOUNDS: Final = HeadLimits(head=16_384)
 _MAX_BODY_BYTES: Final = 1 << 20
@@ -259,7 +260,7 @@ class GatewayDialer:
 
     async def _secure(self, connection: GatewayConnection, url: Address) -> None:
         if self._tls is None:
-            self._tls = ssl.create_default_context()
+            self._tls = verified_tls()
         if connection.transport.is_closing():
             raise ConnectionResetError("the server closed the connection")
         loop = asyncio.get_running_loop()

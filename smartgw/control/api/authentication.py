@@ -58,6 +58,7 @@ from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.protocol.strict_json import parse_object
 from smartgw_hosts.resolver import CachingResolver
 from smartgw_hosts.tasks import cancel_and_wait, spawn
+from smartgw_hosts.verified_tls import verified_tls
 
 _log = logging.getLogger(__name__)
 
@@ -240,7 +241,7 @@ class IssuerKeys:
     ) -> None:
         self.name = name
         self.source = (jwks, url, tls_ca)
-        self._tls = None if tls_ca is None else ssl.create_default_context(cadata=tls_ca)
+        self._tls = None if tls_ca is None else verified_tls(cadata=tls_ca)
         self.keys: KeySet = NO_KEYS
         self.content: bytes | None = None
         self.error = ""

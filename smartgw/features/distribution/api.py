@@ -28,6 +28,7 @@ from smartgw.features.hosts.tunnels.addresses import ClusterAddresses
 from smartgw.proxy.limits.span import Span
 from smartgw.proxy.limits.table import WindowTable
 from smartgw.settings.values import split_host_port
+from smartgw_hosts.verified_tls import verified_tls
 from smartgw_hosts.version import own_release
 
 MAX_MIB_PER_MINUTE: Final = 100
@@ -89,7 +90,7 @@ class DistributionApi(Endpoints, tag="enrollments"):
 
     @cached_property
     def _trust(self) -> asyncio.Future[ssl.SSLContext]:
-        return asyncio.get_running_loop().run_in_executor(None, ssl.create_default_context)
+        return asyncio.get_running_loop().run_in_executor(None, verified_tls)
 
     @endpoint(
         "GET", "/api/v3/installer", VersionedInstaller, scope=OperationScope.TENANTS, for_apps=True

@@ -55,6 +55,7 @@ from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.refusals import ChallengeRefusal
 from smartgw_hosts.resolver import MAX_LOOKUP_THREADS, CachingResolver
 from smartgw_hosts.segments import connect_with_small_segments
+from smartgw_hosts.verified_tls import verified_tls
 
 if TYPE_CHECKING:
     from smartgw.settings.gateway import Settings
@@ -586,7 +587,7 @@ class Dialer:
 
     def _tls_context(self) -> ssl.SSLContext:
         if self._tls is None:
-            self._tls = ssl.create_default_context(cadata=self._tls_ca)
+            self._tls = verified_tls(cadata=self._tls_ca)
         return self._tls
 
     def tls_for_urls(self, pinned: bytes | None) -> ssl.SSLContext:
@@ -596,7 +597,7 @@ class Dialer:
         """
         context = self._url_tls.get(pinned is not None)
         if context is None:
-            context = ssl.create_default_context()
+            context = verified_tls()
             if pinned is not None:
                 context.check_hostname = False
                 context.verify_mode = ssl.CERT_NONE
@@ -610,7 +611,7 @@ class Dialer:
 def _tls_for_ca(ca: str) -> ssl.SSLContext:
     """Return a TLS context that trusts only these PEM certificates."""
     try:
-        context = ssl.create_default_context(cadata=ca)
+        context = verified_tls(cadata=ca)
     except ssl.SSLError:
         raise AddressRefused("`ca` is not a well-formed PEM file") from None
     context.set_alpn_protocols(["http/1.1"])

@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from smartgw_hosts.protocol.addresses import format_authority
 from smartgw_hosts.text import read_text
+from smartgw_hosts.verified_tls import verified_tls
 
 SERVICE_ACCOUNT: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 _MAX_KUBECONFIG_BYTES: Final = 32 << 20
@@ -79,7 +80,7 @@ def load_credentials(kubeconfig: Path | None = None) -> Credentials:
 def _from_service_account() -> Credentials:
     port = int(os.environ.get("KUBERNETES_SERVICE_PORT", "443"))
     try:
-        tls = _tls_context((SERVICE_ACCOUNT / "ca.crt").read_text())
+        tls = verified_tls(cadata=(SERVICE_ACCOUNT / "ca.crt").read_text() or None)
     except OSError as error:
         raise CredentialsError(
             f"cannot load this pod's service account from {SERVICE_ACCOUNT}: {error}; "
@@ -132,7 +133,7 @@ def _from_kubeconfig(config: Any, folder: Path) -> Credentials:
             return base64.b64decode(data).decode()
         return read_text(Path(folder, settings[name])) if settings.get(name) else ""
 
-    tls = _tls_context(read_pem("certificate-authority"))
+    tls = verified_tls(cadata=read_pem("certificate-authority") or None)
     if certificate := read_pem("client-certificate"):
         # The ssl module loads keys only from files. This one is private and removed at once.
         with tempfile.NamedTemporaryFile("w") as chain:
@@ -145,10 +146,3 @@ def _from_kubeconfig(config: Any, folder: Path) -> Credentials:
         token=folder / token_file if token_file else settings.get("token"),
         server_name=settings.get("tls-server-name"),
     )
-
-
-def _tls_context(ca: str) -> ssl.SSLContext:
-    context = ssl.create_default_context(cadata=ca or None)
-    # The CAs of many clusters lack extensions that Python requires by default.
-    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
-    return context

@@ -6,7 +6,6 @@ The provider is contacted only while somebody signs in, and none of its tokens i
 import asyncio
 import base64
 import re
-import ssl
 import time
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
@@ -24,6 +23,7 @@ from smartgw.settings.values import is_keys_url
 from smartgw_hosts.protocol.identity import encode64
 from smartgw_hosts.protocol.strict_json import parse_object
 from smartgw_hosts.resolver import CachingResolver
+from smartgw_hosts.verified_tls import verified_tls
 
 _FETCH_SECONDS: Final = 5.0
 _METADATA_SECONDS: Final = 300.0
@@ -254,7 +254,7 @@ class OidcProvider:
         try:
             tls = None
             if self.config.tls_ca is not None:
-                tls = await asyncio.to_thread(ssl.create_default_context, cadata=self.config.tls_ca)
+                tls = await asyncio.to_thread(verified_tls, cadata=self.config.tls_ca)
             status, content, _ = await fetch(
                 url, self._resolver, MAX_JWKS_BYTES, _FETCH_SECONDS, tls, error_body=True, **options
             )
