@@ -43,6 +43,7 @@ from smartgw.state.keyvalue import KeyValue
 from smartgw.state.kinds import describe_key
 from smartgw_hosts.nats_client.client import NatsUnavailable
 from smartgw_hosts.protocol.identity import Identity
+from smartgw_hosts.protocol.strict_json import parse_object
 from smartgw_hosts.tasks import wait_at_most
 
 HEADER: Final = "Idempotency-Key"
@@ -118,8 +119,8 @@ def _fingerprint(call: ApiRequest) -> str:
         body = body.model_dump(mode="json", exclude_unset=True)
     elif isinstance(body, bytes):
         try:
-            body = json.loads(body)
-        except ValueError, RecursionError:
+            body = parse_object(body)
+        except ValueError:
             body = hashlib.sha256(body).hexdigest()
     query = sorted(
         pair for pair in parse_qsl(request.rel_url.raw_query_string) if pair[0] != "wait"

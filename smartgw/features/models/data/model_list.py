@@ -2,6 +2,7 @@
 
 import json
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from functools import partial
 from typing import Final
 from urllib.parse import unquote_to_bytes
@@ -36,12 +37,15 @@ class ModelListFilter:
 
     def finish(self) -> bytes:
         """Return the filtered response. An invalid or oversized response counts as empty."""
-        try:
+        # The encoder runs out of stack at a smaller depth than the parser.
+        with suppress(ValueError, RecursionError):
             document = json.loads(self._body) if len(self._body) <= MAX_BYTES else None
-        except ValueError, RecursionError:
-            document = None
-        selected = self._select(document if isinstance(document, dict) else {})
-        return json.dumps(selected).encode() + b"\n"
+            if isinstance(document, dict):
+                return self._filtered(document)
+        return self._filtered({})
+
+    def _filtered(self, document: Mapping[str, object]) -> bytes:
+        return json.dumps(self._select(document)).encode() + b"\n"
 
 
 def list_filter(consumer: Consumer, method: bytes, target: bytes) -> ModelListFilter | None:

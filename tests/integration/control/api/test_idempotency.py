@@ -201,3 +201,15 @@ async def test_a_response_is_replayed_after_a_restart():
             repeat = await gateway.request("POST /api/v3/tokens", token=token, **request)
     assert (repeat.status, repeat.body["token"]) == (201, first.body["token"])
     assert repeat.headers[idempotency.REPLAYED_HEADER] == "true"
+
+
+async def test_deeply_nested_rules_are_refused(platform):
+    # Python encodes a little less deeply than it parses, and both limits depend on the stack.
+    for depth in range(30_000, 70_000, 4_000):
+        body = b'{"routes":%b%b}' % (b"[" * depth, b"]" * depth)
+        headers = {"Idempotency-Key": secrets.token_hex(8), "Content-Type": "application/json"}
+        response = await platform.first.request(
+            "PUT /api/v3/apps/shop/rules", token=platform.token, headers=headers, body=body
+        )
+        assert response.status == 400, depth
+        assert "nested too deeply" in str(response.body)
