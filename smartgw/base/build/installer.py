@@ -208,6 +208,16 @@ def _python_folder(environment: Path) -> Path | None:
     return None
 
 
+def _others_control(folder: Path) -> bool:
+    """Return whether a folder is gone, or whether another user could have put it there."""
+    try:
+        real = folder.resolve(strict=True)
+        owners = {path.lstat().st_uid for path in (folder, *folder.parents, real, *real.parents)}
+    except OSError:
+        return True
+    return sys.platform != "win32" and not owners <= {0, os.geteuid()}
+
+
 def _python_mounts(prefix: Path) -> list[str]:
     """Return the settings that a sandboxed service needs to see a Python."""
     return read_only_mounts((prefix, prefix.resolve()))
@@ -526,7 +536,8 @@ class _Installation:
         """Return the directories of the Pythons in `history`, if this user can trust them."""
         with suppress(InstallError, OSError):  # `lock` reports it
             self._check_directory()
-            return [str(folder) for folder in map(_python_folder, self.history()) if folder]
+            folders = filter(None, map(_python_folder, self.history()))
+            return [str(folder) for folder in folders if not _others_control(folder)]
         return []
 
     def activate(self, environment: Path) -> None:

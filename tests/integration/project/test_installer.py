@@ -279,6 +279,9 @@ def test_the_installed_python_need_not_stay_on_the_path(
     monkeypatch.setenv("PATH", "/nonexistent")
     monkeypatch.setattr(installer, "is_supported_python", lambda: False)
     assert installer.better_python() == python
+    if os.geteuid() == 0:  # Another user has recreated its folder.
+        os.chown(tmp_path / "bin", 65_534, -1)
+        assert installer.better_python() is None
 
 
 def test_a_moved_unit_mounts_only_its_new_python(tmp_path: Path) -> None:
