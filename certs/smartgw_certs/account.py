@@ -42,7 +42,7 @@ from smartgw_certs.schedule import (
     Step,
     decide_retry,
 )
-from smartgw_certs.system_trust import SystemTrustAdapter
+from smartgw_certs.system_trust import TrustAdapter
 
 ORDER_TIMEOUT: Final = timedelta(minutes=10)
 """How long the CA may take to validate and issue, once the challenge responses are visible."""
@@ -282,8 +282,7 @@ class _Connection:
             user_agent="smart-gateway",
             timeout=_NETWORK_TIMEOUT,
         )
-        if ca_file is None:
-            self._network.session.mount("https://", SystemTrustAdapter())
+        self._network.session.mount("https://", TrustAdapter(has_ca_file=ca_file is not None))
         self._network.session.hooks["response"].append(self._record_response)
         self._client: client.ClientV2 | None = None
 

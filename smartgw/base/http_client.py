@@ -4,12 +4,14 @@ import asyncio
 import socket
 import ssl
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from functools import cache
 from typing import Any
 
 import aiohttp
 from aiohttp.abc import AbstractResolver, ResolveResult
 
 from smartgw_hosts.resolver import CachingResolver
+from smartgw_hosts.verified_tls import verified_tls
 
 
 async def fetch(
@@ -50,6 +52,8 @@ async def fetch(
     method = "GET" if json_body is None and form is None else "POST"
     if token:
         headers["Authorization"] = f"Bearer {token}"
+    if tls is None and url.lower().startswith("https:"):
+        tls = await asyncio.to_thread(_system_tls)
     async with (
         asyncio.timeout(seconds),
         new_session(
@@ -59,6 +63,11 @@ async def fetch(
     ):
         body = await read_body(response, max_bytes) if response.status == 200 or error_body else b""
         return response.status, body, response.headers.get("Age")
+
+
+@cache
+def _system_tls() -> ssl.SSLContext:
+    return verified_tls()
 
 
 def new_session(

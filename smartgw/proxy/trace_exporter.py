@@ -17,11 +17,10 @@ from opentelemetry.sdk.trace import ReadableSpan
 from opentelemetry.sdk.trace.export import BatchSpanProcessor, SpanExporter, SpanExportResult
 from opentelemetry.sdk.util.instrumentation import InstrumentationScope
 from opentelemetry.trace import SpanContext, SpanKind, Status, StatusCode, TraceFlags
-from requests.adapters import HTTPAdapter
 
 from smartgw.proxy.log_line import TARGET, Entry
 from smartgw.telemetry.traces import Trace
-from smartgw_certs.system_trust import SystemTrustAdapter
+from smartgw_certs.system_trust import TrustAdapter
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 
 LOG_INTERVAL_SECONDS: Final = 600.0
@@ -131,7 +130,7 @@ class _Collector(SpanExporter):
             self._exporter_url = url
             # The exporter has set `verify` to the file in OTEL_EXPORTER_OTLP_CERTIFICATE, if any.
             has_ca_file = self._session.verify is not True
-            self._session.mount("https://", HTTPAdapter() if has_ca_file else SystemTrustAdapter())
+            self._session.mount("https://", TrustAdapter(has_ca_file=has_ca_file))
         if url is None or self._exporter is None:
             return SpanExportResult.SUCCESS
         self._session.outcome = "the spans could not be encoded"

@@ -86,11 +86,11 @@ DOES_IO = _patterns("""
         tenant_queue view watcher writer
     smartgw.state.disk: folder
     smartgw.telemetry: detect_runtime recent_requests
-    smartgw_certs: account dns_provider lexicon_process
+    smartgw_certs: account dns_provider lexicon_process system_trust
     smartgw_dns: authority forwarder server
     smartgw_hosts: agent boot file_watch files joining keyfile machine middleware nats_client
         key_exchange pinned_tls resolver segments servers signals system tasks ticks write_guard
-        race text version
+        race text verified_tls version
     smartgw_hosts.containers: agent docker pool
     smartgw_hosts.containers.kubernetes: client credentials external_names mirror source
     smartgw_hosts.deploy: app_check checks comparison control reads
