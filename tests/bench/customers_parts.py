@@ -50,6 +50,8 @@ _FLUSH_SECONDS = 4.0
 """Gateways save how far they have read the certificates every 3 seconds."""
 _ACCOUNTING_SECONDS = 0.002
 """The kernel adds to another process's CPU time only once that process sleeps, or at a tick."""
+_DEFERRED_WORK_SECONDS = 30.0
+"""Some work runs once after a start, on timers that fire when the gateway already looks idle."""
 _HOOK_URL = f"http://{stage.ADDRESS}:{stage.APP_PORT}/"
 _WEBHOOK_SECONDS = 8.0
 _fresh = count(20)
@@ -171,6 +173,7 @@ def memory(platform: Platform, earlier_peak: float = 0.0) -> Readings:
 
 
 def idle(platform: Platform, seconds: float) -> Readings:
+    time.sleep(_DEFERRED_WORK_SECONDS)
     cpu, traffic = platform.machine_cpu(), platform.nats_bytes()
     time.sleep(seconds)
     cpu, traffic = platform.machine_cpu() - cpu, platform.nats_bytes() - traffic
