@@ -337,12 +337,17 @@ class JetStreamStore:
     async def wait_for_change(self, seconds: float) -> None:
         await wait_at_most(self._view.updated, seconds)
 
-    async def sync(self) -> None:
+    async def _wait_for_bucket(self) -> None:
+        """Give the bucket time to become available, if this gateway or NATS has just restarted."""
+        if self._restored_at is not None:
+            # The NATS servers may have restarted too, and need a few seconds to elect leaders.
+            await self._loaded_event.wait()
         await self._writer.wait_for_restart()
-        if self.fault:
-            raise StateUnavailable(self.fault)
+
+    async def sync(self) -> None:
         try:
             async with asyncio.timeout(CHANGE_TIMEOUT):
+                await self._wait_for_bucket()
                 await self._writer.sync()
                 self._require_synced()
                 # `seen` also counts writes that expired or were purged, which never arrive.
@@ -350,7 +355,8 @@ class JetStreamStore:
                 # Received entries are held back for as long as their change may be incomplete.
                 await self._view.wait_until_applied(revision)
         except (TimeoutError, WatchInterrupted, NatsUnavailable, JetStreamError) as error:
-            raise StateUnavailable(str(error) or f"timed out after {CHANGE_TIMEOUT:g} s") from None
+            reason = str(error) or self.fault or f"timed out after {CHANGE_TIMEOUT:g} s"
+            raise StateUnavailable(reason) from None
 
     async def has_quorum(self) -> bool:
         """Return whether the bucket is being read from the majority of its replicas."""
@@ -416,11 +422,7 @@ class JetStreamStore:
         call = authorship()
         try:
             async with asyncio.timeout(CHANGE_TIMEOUT):
-                if self._restored_at is not None:
-                    # The NATS servers may have restarted too, and need a few seconds to elect
-                    # leaders.
-                    await self._loaded_event.wait()
-                await self._writer.wait_for_restart()
+                await self._wait_for_bucket()
                 async with (
                     self._tenants.admit(None if call is None else call.permissions.tenants),
                     key_lock,

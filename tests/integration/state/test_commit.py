@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import time
 
 import pytest
 
@@ -147,3 +148,13 @@ async def test_a_deleted_record_does_not_return(
         await asyncio.sleep(0.1)
     later_state = (await gateways.add()).store.state
     assert ([*later_state.records], later_state.generation) == ([DeletedApp("a", "default").key], 5)
+
+
+async def test_a_sync_right_after_a_restart_waits_for_the_bucket(gateways: StoreGroup) -> None:
+    """A gateway is ready with its copy on disk, and a PATCH then starts with a sync."""
+    saved = (await gateways.add()).store.state
+    revision = await gateways.put("apps.shop", b"{}")
+    restarted = await gateways.add(restored=(saved, time.time()), wait=False)
+    assert not restarted.store.loaded
+    await restarted.store.sync()
+    assert restarted.store.state.revision >= revision
