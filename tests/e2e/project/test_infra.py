@@ -31,7 +31,7 @@ def check_arguments(argv: list[str]) -> None:
 
 @pytest.mark.parametrize("unit", UNITS, ids=lambda path: path.name)
 def test_units_call_commands_that_exist(unit: Path) -> None:
-    """Operations: `smartgw` accepts every command that the systemd units run."""
+    """`smartgw` accepts every command that the systemd units run."""
     lines = re.findall(
         r"^Exec(?:Start|StartPre|Reload)=(?!/bin/kill)(.+)$", unit.read_text(), re.MULTILINE
     )
@@ -44,7 +44,7 @@ def test_units_call_commands_that_exist(unit: Path) -> None:
 
 @pytest.mark.parametrize("unit", UNITS, ids=lambda path: path.name)
 def test_units_pass_systemd_verification(unit: Path, tmp_path: Path) -> None:
-    """Operations: `systemd-analyze verify` only complains that smartgw is not installed."""
+    """`systemd-analyze verify` only complains that smartgw is not installed."""
     verify = find_binary("systemd-analyze")
     instance = tmp_path / unit.name.replace("@", "@x")
     shutil.copy(unit, instance)

@@ -112,7 +112,7 @@ def public_ports(
 ) -> set[tuple[int, str]]:
     """Return the load balancer's ports, which must match the gateway's listening ports.
 
-    Probes (16.18), redirects and the tunnel URL all refer to these ports.
+    Probes, redirects and the tunnel URL all refer to these ports.
     """
     specs = (entry["spec"] for entry in objects if entry["kind"] == "Service")
     (service,) = (spec for spec in specs if spec.get("type") == "LoadBalancer")

@@ -82,14 +82,14 @@ async def secured_nats(
 
 
 def test_a_real_server_accepts_the_example() -> None:
-    """Operations: `nats-server -t -c infra/nats/nats.conf` says that the file is valid."""
+    """`nats-server -t -c infra/nats/nats.conf` says that the file is valid."""
     binary = find_binary("nats-server", "SMARTGW_NATS_SERVER")
     result = subprocess.run([binary, "-t", "-c", str(EXAMPLE)], capture_output=True, text=True)
     assert result.returncode == 0, result.stderr
 
 
 def test_a_seed_file_is_private_and_never_overwritten(tmp_path: Path) -> None:
-    """Operations: nkey.py writes the seed with mode 0600 and does not overwrite a file."""
+    """nkey.py writes the seed with mode 0600 and does not overwrite a file."""
     path = tmp_path / "bus.seed"
     key = make_key(path)
     assert re.fullmatch(r"U[A-Z2-7]{55}", key)
@@ -239,7 +239,7 @@ async def test_users_cannot_subscribe_to_other_subjects(
 
 
 def test_unauthenticated_clients_are_rejected(secured_nats: SecuredNats) -> None:
-    """Operations: connecting to NATS requires one of the keys."""
+    """Connecting to NATS requires one of the keys."""
     host, _, port = secured_nats.url.removeprefix("nats://").partition(":")
     with socket.create_connection((host, int(port)), timeout=WAIT_TIMEOUT) as sock:
         sock.sendall(b'CONNECT {"verbose":false,"pedantic":false}\r\nPING\r\n')

@@ -158,7 +158,7 @@ class PoolMachine(RuleBasedStateMachine):
                     after[action.host_id],
                     self.active_enrollment(action.host_id, self.last_tick),
                 )
-                assert entry is not None, "1.4: an unenrolled host is never dialed"
+                assert entry is not None, "an unenrolled host is never dialed"
                 assert action.key == entry.key == record.key
                 assert action.address in (record.address, record.pending_address)
                 if record.pending_address is not None and not record.pending_reason:
@@ -196,9 +196,9 @@ class PoolMachine(RuleBasedStateMachine):
             key = description.key.value
             assert description.key == record.key
             if last is not None and last[0] == key:
-                assert (claims.boot, claims.sequence) > last[1:], "1.2: replayed"
+                assert (claims.boot, claims.sequence) > last[1:], "a replay was accepted"
             entry = self.active_enrollment(host_id, self.now)
-            assert entry is None or entry.key == description.key, "1.4: the enrolled key"
+            assert entry is None or entry.key == description.key, "not the enrolled key"
             self.ready[host_id] = description.ready
         elif before is not None:
             assert record is None or (record.state, record.reason) == (HostState.UNHEALTHY, "left")
@@ -325,13 +325,13 @@ class PoolMachine(RuleBasedStateMachine):
         actions = self.apply_event(lambda pool: pool.verdict(ticket, Verdict(proof), now))
         after = self.pool.record(host_id)
         if before is None or after is None or held or not counts:
-            assert actions == [], "2.2: a stale verdict is ignored"
+            assert actions == [], "a stale verdict is ignored"
             assert after == before
         elif proof is Proof.OK:
             if before.state is not HostState.HEALTHY and after.state is HostState.HEALTHY:
                 held = self.disconnected_since is not None or now < self.held_until
                 assert held or now < self.last_heard_at[host_id] + LEASE_SECONDS, (
-                    "1.5: and lease fresh"
+                    "healthy with an expired lease"
                 )
             if (after.state, after.address) == (HostState.HEALTHY, address):
                 self.proven[host_id] = (address, issued.verify.key.value)
@@ -375,10 +375,10 @@ class PoolMachine(RuleBasedStateMachine):
             if record.state is HostState.HEALTHY:
                 assert after is not None
                 assert after == record or self.active_enrollment(host_id, self.now) is None, (
-                    "1.7: silence alone"
+                    "silence alone changed a host"
                 )
         if self.disconnected_since is not None or now < self.held_until:
-            assert len(self.pool.records()) == len(before), "1.7: nothing expires"
+            assert len(self.pool.records()) == len(before), "nothing expires"
         else:
             for record in self.pool.records():
                 if record.state is HostState.PROVISIONAL:
@@ -436,7 +436,7 @@ class PoolMachine(RuleBasedStateMachine):
                 assert entry.key == record.key
                 assert self.proven[record.host_id] == (record.address, record.key.value)
                 assert record.verified_at is not None
-                assert self.ready[record.host_id], "3.7: its app takes no connections"
+                assert self.ready[record.host_id], "its app takes no connections"
 
     @invariant()
     def apps_are_allowed(self) -> None:

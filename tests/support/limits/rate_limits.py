@@ -16,7 +16,7 @@ def new_caller() -> str:
 
 
 def rate_limit_values(response: RawResponse) -> tuple[int, int, int]:
-    """Return the limit, remaining and reset values, checking that all headers of 6.2 agree."""
+    """Return the limit, remaining and reset values, checking that all rate limit headers agree."""
     limit, remaining, reset = (
         int(response.header(f"x-ratelimit-{name}")) for name in ("limit", "remaining", "reset")
     )

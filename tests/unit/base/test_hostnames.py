@@ -19,7 +19,7 @@ from smartgw.base.hostnames import (
 HOSTNAMES = [
     ("shop.example.com", "shop.example.com"),
     ("SHOP.Example.com.", "shop.example.com"),
-    # R04 and 3.2: the built-in codec maps this one to fass.de.
+    # The built-in codec maps this one to fass.de.
     ("faß.de", "xn--fa-hia.de"),
     ("FAß.de", "xn--fa-hia.de"),
     ("münchen.example", "xn--mnchen-3ya.example"),

@@ -1,4 +1,4 @@
-"""Apps with restricted access, through a real gateway with a real state store (14.1 to 14.9)."""
+"""Apps with restricted access, through a real gateway with a real state store."""
 
 from __future__ import annotations
 

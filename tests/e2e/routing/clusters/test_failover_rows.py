@@ -133,7 +133,7 @@ def test_unanswered_write_does_not_fail_over(
 def test_locally_failed_write_does_not_fail_over(
     mesh: FaultyFederation, method: str, script: Script | None, status: int, sent: str
 ) -> None:
-    """If the local retries of 3.7 do not help, the 502 or 504 is returned."""
+    """If retries within the cluster do not help, the 502 or 504 is returned."""
     app = mesh.app("c1")
     host = mesh.host("c1", app, script or respond_as("c1"))
     others = mesh.start_hosts(app, "c2", "c3")

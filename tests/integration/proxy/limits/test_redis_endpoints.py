@@ -438,7 +438,7 @@ async def test_a_unix_socket_and_a_database(tmp_path: Path) -> None:
 
 
 async def test_the_example_configuration_works() -> None:
-    """Operations: infra/valkey/valkey.conf admits only the gateway."""
+    """infra/valkey/valkey.conf admits only the gateway."""
     text = (REPO / "infra/valkey/valkey.conf").read_text()
     digest = hashlib.sha256(b"secret").hexdigest()
     with Valkey(config=text.replace("#" + "0" * 64, f"#{digest}")) as server:

@@ -128,7 +128,7 @@ def test_failed_write_does_not_fail_over(app: str, failure: AttemptOutcome) -> N
 
 @pytest.mark.parametrize("failure", _FAILURES)
 def test_ownerless_write_is_retried_until_it_reaches_a_host(failure: AttemptOutcome) -> None:
-    """Peers are tried in the order of 5.2 while nothing was sent."""
+    """Peers are tried in failover order while nothing was sent."""
     plan = RetryPlan(Failover(), THREE_CLUSTERS, REMOTE_APP, read=False, owned=False)
     plan.after_local(100 + TOTAL_TIMEOUT, attempted=False)
     tried = []

@@ -35,7 +35,7 @@ Row = tuple[dict[str, Any], int, dict[str, Any], str]
 
 
 def matches_request(match: dict[str, Any], host: str, request: dict[str, Any]) -> bool:
-    """Evaluate a match with regular expressions as in 15.3, ignoring the method."""
+    """Evaluate a match with regular expressions, ignoring the method."""
     path, _, query = request["target"].partition("?")
     segments = [unquote_to_bytes(part).decode() for part in path[1:].split("/")]
     kind = "path" if "path" in match else "prefix"
