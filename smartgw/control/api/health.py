@@ -25,11 +25,8 @@ from smartgw.control.api.period import Period
 from smartgw.control.api.relay import ReadCall
 from smartgw.control.api.responses import ApiError, rfc3339
 from smartgw.control.api.services import ApiServices, problem_types
-from smartgw.control.health.heartbeat import (
-    SharedProblem,
-    merge_duplicates,
-)
 from smartgw.control.health.history import RESOLVED_SECONDS
+from smartgw.control.health.shared_problems import SharedProblem, merge_duplicates
 from smartgw.control.health.summary import summarize
 from smartgw.control.health.tenant_problems import shortened, tenant_problems
 from smartgw.telemetry import exposition, metrics

@@ -18,8 +18,8 @@ from smartgw.control.api.operations import (
 )
 from smartgw.control.api.responses import ApiError
 from smartgw.control.api.services import ApiServices
-from smartgw.control.health.heartbeat import Presence
 from smartgw.control.health.queries import TOO_LARGE, GatewayQuery, QueryAnswer
+from smartgw.control.health.report_table import Presence
 
 RELAY_SECONDS: Final = 5.0
 """The timeout for another gateway's response."""

@@ -14,19 +14,16 @@ from smartgw.control.health.heartbeat import (
     REPORT_SECONDS,
     REPORTS,
     GatewayReport,
-    Listening,
-    Presence,
     ReportedKey,
-    ReportTable,
-    SharedProblem,
     decode,
-    merge_problems,
     sign_message,
     subject_of,
 )
 from smartgw.control.health.outages import Outage, confirm_outage
 from smartgw.control.health.problems import REPORTS_DENIED
 from smartgw.control.health.queries import GatewayQueries
+from smartgw.control.health.report_table import Listening, Presence, ReportTable
+from smartgw.control.health.shared_problems import SharedProblem, merge_problems
 from smartgw.routing.clusters.view import ClusterView
 from smartgw.settings.gateway import Settings
 from smartgw.telemetry.problem import Finding

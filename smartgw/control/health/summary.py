@@ -8,7 +8,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from smartgw.control.health.heartbeat import SharedProblem
+from smartgw.control.health.shared_problems import SharedProblem
 from smartgw.telemetry.problem import Severity
 
 

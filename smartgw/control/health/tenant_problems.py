@@ -5,8 +5,9 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 
-from smartgw.control.health.heartbeat import ReportedProblem, SharedProblem
+from smartgw.control.health.heartbeat import ReportedProblem
 from smartgw.control.health.history import TrackedProblem
+from smartgw.control.health.shared_problems import SharedProblem
 from smartgw.telemetry.problem import (
     MAX_PROBLEMS,
     Finding,

@@ -21,12 +21,8 @@ from typing import Any, Final, Protocol
 from smartgw.base import pacing
 from smartgw.base.encryption import Encryptor, sealed_by
 from smartgw.base.os import disk
-from smartgw.control.health.heartbeat import (
-    MAX_REFUSALS,
-    ReportedRefusal,
-    StateReport,
-    outdated_finding,
-)
+from smartgw.control.health.heartbeat import MAX_REFUSALS, ReportedRefusal, StateReport
+from smartgw.control.health.report_table import outdated_finding
 from smartgw.control.sync.nacks import ChangeFilter, NackReason, TrackedChange
 from smartgw.settings.gateway import Settings
 from smartgw.settings.keys import load_encryptor, load_gateway_identity

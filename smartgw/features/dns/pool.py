@@ -17,8 +17,8 @@ from smartgw.control.health.heartbeat import (
     MAX_GATEWAYS,
     MISSING_SECONDS,
     DnsReport,
-    Listening,
 )
+from smartgw.control.health.report_table import Listening
 from smartgw_dns.zones.catalog import AAAA, A
 from smartgw_dns.zones.declarations import ADDRESS_TYPES, Addresses
 

@@ -27,9 +27,9 @@ from smartgw.control.health.heartbeat import (
     Count,
     GatewayReport,
     Name,
-    Presence,
     ReportModel,
 )
+from smartgw.control.health.report_table import Presence
 from smartgw.control.health.summary import is_healthy
 from smartgw.features.credentials.remote.api import GATEWAY_PATH, registrations
 from smartgw.features.credentials.tokens.records import gateway_key

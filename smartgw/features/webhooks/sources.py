@@ -13,7 +13,8 @@ from smartgw.control.api.health import problem_json
 from smartgw.control.api.services import problem_types
 from smartgw.control.context import Context
 from smartgw.control.event_source import EventSource, Observation
-from smartgw.control.health.heartbeat import REPORT_SECONDS, ReportedKey, SharedProblem
+from smartgw.control.health.heartbeat import REPORT_SECONDS, ReportedKey
+from smartgw.control.health.shared_problems import SharedProblem
 from smartgw.control.health.tenant_problems import tenant_problems
 from smartgw.control.live_status import HOST_REASONS, LiveState, Status, Transition
 from smartgw.features.apps.domain_keys import DOMAINS, claim_of_key, domain_key

@@ -15,8 +15,9 @@ from smartgw.cli import main, status
 from smartgw.control.api.audit import Audit
 from smartgw.control.api.authentication import Credentials, Operator
 from smartgw.control.api.health import problem_json
-from smartgw.control.health.heartbeat import ReportedProblem, SharedProblem
+from smartgw.control.health.heartbeat import ReportedProblem
 from smartgw.control.health.history import TrackedProblem, root_causes
+from smartgw.control.health.shared_problems import SharedProblem
 from smartgw.settings.sections.auth import AuthConfig
 from smartgw.telemetry.problem import Finding
 from tests.support.api.fakes import FakeGateway, FakeHost

@@ -15,16 +15,12 @@ from smartgw.control.context import Context
 from smartgw.control.credential_use import CredentialUse
 from smartgw.control.extensions import Extensions
 from smartgw.control.health.changes import ChangeFeed
-from smartgw.control.health.heartbeat import (
-    GatewayReport,
-    Presence,
-    ReportedProblem,
-    ReportTable,
-    SharedProblem,
-)
+from smartgw.control.health.heartbeat import GatewayReport, ReportedProblem
 from smartgw.control.health.history import TrackedProblem
 from smartgw.control.health.outages import Outage
 from smartgw.control.health.queries import GatewayQueries
+from smartgw.control.health.report_table import Presence, ReportTable
+from smartgw.control.health.shared_problems import SharedProblem
 from smartgw.control.monitor import HealthMonitor
 from smartgw.control.recovery import MemoryRecovery
 from smartgw.control.settings import SettingsResolver

@@ -5,9 +5,10 @@ from dataclasses import dataclass
 from itertools import chain
 
 from smartgw.base.wording import summarize_names
-from smartgw.control.health.heartbeat import ReportTable, gateway_subject
+from smartgw.control.health.heartbeat import gateway_subject
 from smartgw.control.health.outages import Outage
 from smartgw.control.health.problems import outage_key
+from smartgw.control.health.report_table import ReportTable
 from smartgw.control.live_status import LostApps
 from smartgw.features.apps.placement import move_command
 from smartgw.routing.clusters.view import ClusterView, Mode

@@ -8,8 +8,9 @@ import pytest
 
 from smartgw.client.client import ApiClient, ApiEndpoint
 from smartgw.control.api.application import Api
-from smartgw.control.health.heartbeat import GatewayReport, Presence
+from smartgw.control.health.heartbeat import GatewayReport
 from smartgw.control.health.queries import GatewayQueries, GatewayQuery
+from smartgw.control.health.report_table import Presence
 from tests.support.api.fakes import FakeGateway, FakeHost, make_fake_api
 from tests.support.api.server import serving
 from tests.support.gateways.gateway import identity_of

@@ -10,7 +10,8 @@ import pytest
 from aiohttp import ClientSession
 
 from smartgw.base.permissions import DEFAULT_TENANT
-from smartgw.control.health.heartbeat import GatewayReport, Presence, StateReport
+from smartgw.control.health.heartbeat import GatewayReport, StateReport
+from smartgw.control.health.report_table import Presence
 from smartgw.features.apps.moves import api
 from smartgw.features.apps.moves.confirmations import draining_digests, ended_by_digest
 from smartgw.features.apps.queries import get_app

@@ -12,7 +12,8 @@ import pytest
 from smartgw.base.encryption import Encryptor
 from smartgw.base.secrets import Secret, secret_key
 from smartgw.control.context import Context
-from smartgw.control.health.heartbeat import HEARTBEAT_SECONDS, GatewayReport, Listening, Presence
+from smartgw.control.health.heartbeat import HEARTBEAT_SECONDS, GatewayReport
+from smartgw.control.health.report_table import Listening, Presence
 from smartgw.features.gateways.records import Rotation
 from smartgw.features.gateways.rotation.reencryption import Reencryption
 from smartgw.settings.keys import key_files

@@ -4,13 +4,14 @@ from dataclasses import replace
 
 from smartgw.client.tables import problem_lines
 from smartgw.control.api.health import problem_json
-from smartgw.control.health.heartbeat import GatewayReport, ReportedProblem, merge_problems
+from smartgw.control.health.heartbeat import GatewayReport, ReportedProblem
 from smartgw.control.health.history import (
     RESUME_SECONDS,
     ProblemHistory,
     TrackedProblem,
     root_causes,
 )
+from smartgw.control.health.shared_problems import merge_problems
 from smartgw.control.health.summary import ImpairedApps, summarize
 from smartgw.control.health.tenant_problems import shortened, tenant_problems
 from smartgw.features.status.apps.findings import APP_DOWN, MAX_SEPARATE

@@ -10,14 +10,13 @@ from smartgw.control.health.heartbeat import (
     SILENT_SECONDS,
     GatewayReport,
     ReportedProblem,
-    ReportTable,
     decode,
     gateway_subject,
-    merge_duplicates,
-    merge_problems,
     subject_of,
 )
 from smartgw.control.health.history import TrackedProblem, root_causes
+from smartgw.control.health.report_table import ReportTable
+from smartgw.control.health.shared_problems import merge_duplicates, merge_problems
 from smartgw.telemetry.problem import Severity, render_finding
 from smartgw_hosts.protocol.identity import Identity
 from tests.support.problems.report import EAST, SUBJECT

@@ -6,7 +6,8 @@ import pytest
 
 from smartgw.base.permissions import Permissions
 from smartgw.control.health.changes import ReportedChange
-from smartgw.control.health.heartbeat import ReportedProblem, SharedProblem
+from smartgw.control.health.heartbeat import ReportedProblem
+from smartgw.control.health.shared_problems import SharedProblem
 from smartgw.control.health.tenant_problems import tenant_problems
 from smartgw.features.certificates.api.access import for_tenant
 from smartgw.features.changes.history import ChangeLog

@@ -4,7 +4,8 @@ from ipaddress import ip_address
 
 import pytest
 
-from smartgw.control.health.heartbeat import DnsReport, Listening
+from smartgw.control.health.heartbeat import DnsReport
+from smartgw.control.health.report_table import Listening
 from smartgw.features.dns.pool import (
     STOPPED,
     Member,

@@ -8,7 +8,8 @@ from typing import Any, NamedTuple, cast
 
 import pytest
 
-from smartgw.control.health.heartbeat import MAX_FAILING_APPS, GatewayReport, Presence
+from smartgw.control.health.heartbeat import MAX_FAILING_APPS, GatewayReport
+from smartgw.control.health.report_table import Presence
 from smartgw.control.live_status import LiveState, Status
 from smartgw.features.apps.records import App, app_key
 from smartgw.features.status.apps.decide import SERVED, fault, with_outcomes

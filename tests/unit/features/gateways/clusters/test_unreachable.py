@@ -4,8 +4,9 @@ from dataclasses import replace
 
 import pytest
 
-from smartgw.control.health.heartbeat import GatewayReport, ReportTable, gateway_subject
+from smartgw.control.health.heartbeat import GatewayReport, gateway_subject
 from smartgw.control.health.outages import Outage, confirm_outage
+from smartgw.control.health.report_table import ReportTable
 from smartgw.control.live_status import LostApps
 from smartgw.features.gateways.clusters.problems import OutageFacts, is_drained, outage_finding
 from smartgw.state.quorum import TOO_FEW_SERVERS
