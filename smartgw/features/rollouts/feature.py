@@ -5,7 +5,7 @@ from collections.abc import Iterable
 from smartgw.control.api.operations import BoundOperation
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature, PathParameter
-from smartgw.features.rollouts.api import RolloutsApi
+from smartgw.features.rollouts.api.endpoints import RolloutsApi
 from smartgw.features.rollouts.problems import ROLLOUT_STUCK
 from smartgw.features.rollouts.service import Rollouts
 from smartgw.state.config_state import ConfigState, StateDiff

@@ -32,7 +32,7 @@ from smartgw.features.domains.proofs import (
 from smartgw.features.domains.records import DomainClaim
 from smartgw.features.domains.service import DomainWatcher
 from smartgw.features.hosts.trust import EnrollmentRegistry
-from smartgw.features.rollouts.api import RolloutsApi
+from smartgw.features.rollouts.api.endpoints import RolloutsApi
 from smartgw.features.rollouts.data.split import CanaryTable, VariantChooser
 from smartgw.features.rollouts.machine import ActionRejected, RolloutMachine
 from smartgw.features.rollouts.records import Rollout, WaveStatus, active_rollouts

@@ -83,7 +83,7 @@ from smartgw.features.dns.records import head_key
 from smartgw.features.domains.feature import DomainsFeature
 from smartgw.features.domains.records import DomainClaim
 from smartgw.features.hosts.former_hosts import LostGrant, has_grants, keeping_access, lost_grant
-from smartgw.features.rollouts.api import RolloutsApi
+from smartgw.features.rollouts.api.endpoints import RolloutsApi
 from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.effects import Effect
 from smartgw.state.interface import (

@@ -73,7 +73,7 @@ from smartgw.features.hosts.api.models import EnrollmentWrite
 from smartgw.features.hosts.former_hosts import LostGrant
 from smartgw.features.hosts.going_back import enrollment_to_store
 from smartgw.features.hosts.records import enrollment_key
-from smartgw.features.rollouts.api import RolloutView, RolloutWrite
+from smartgw.features.rollouts.api.models import RolloutView, RolloutWrite
 from smartgw.features.tenants.api import TenantWrite, tenant_of
 from smartgw.proxy import app_rules
 from smartgw.routing.rules.document import Rules, RulesRefused

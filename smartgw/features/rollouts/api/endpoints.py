@@ -1,4 +1,4 @@
-"""The API that shows and controls rollouts, with its models."""
+"""The operations that create, show and control rollouts."""
 
 import contextlib
 import re
@@ -6,13 +6,11 @@ import time
 from collections.abc import Callable, Iterable
 from functools import partial
 from itertools import islice
-from typing import Annotated, Any, Final, Literal, Protocol
-
-from pydantic import BeforeValidator, Field
+from typing import Any, Final, Protocol
 
 from smartgw.base.permissions import Permission
 from smartgw.base.wording import summarize_names
-from smartgw.control.api.models import Model, Time
+from smartgw.control.api.models import Model
 from smartgw.control.api.operations import (
     Access,
     ApiRequest,
@@ -37,6 +35,14 @@ from smartgw.features.apps.records import (
     app_key,
 )
 from smartgw.features.hosts.former_hosts import revoke_former_grants
+from smartgw.features.rollouts.api.models import (
+    AbortQuery,
+    PromoteQuery,
+    RemoveGatewayQuery,
+    RolloutList,
+    RolloutQuery,
+    RolloutView,
+)
 from smartgw.features.rollouts.edits import Diff, change_document, diff_of, kept_diff
 from smartgw.features.rollouts.machine import ActionRejected, RolloutMachine, initial_progress
 from smartgw.features.rollouts.outcomes import RollbackOffer
@@ -48,7 +54,6 @@ from smartgw.features.rollouts.records import (
     Rollout,
     RolloutProgress,
     RolloutState,
-    WaveStatus,
     active_rollouts,
     generation_of,
     rollout_in,
@@ -81,202 +86,11 @@ from smartgw.state.interface import (
 from smartgw.state.kinds import kind_at, kind_of, path_of
 from smartgw.state.tenant_queue import TenantExecutor
 
-RolloutWrite = Annotated[
-    Strategy | None,
-    BeforeValidator(lambda value: {"strategy": value} if isinstance(value, str) else value),
-    Field(
-        examples=[None],
-        description=(
-            "Roll out the change to the gateways in waves. A string is shorthand for `strategy`."
-        ),
-    ),
-]
-
-
-class RolloutSummary(Model):
-    """A summary of a staged rollout."""
-
-    id: str = Field(examples=["r-12"])
-    state: RolloutState = Field(
-        examples=["paused"], description="A completed rollout that is undone is `rolled_back`."
-    )
-    undone_by: int | None = Field(
-        examples=[None], description="The generation of the rollback that has undone it."
-    )
-    has_edit: bool = Field(
-        examples=[False], description="Whether it was rolled back and has kept its edit."
-    )
-    wave: int = Field(examples=[1], description="The current wave, or 0 before the start.")
-    waves: int = Field(examples=[2])
-    generation: int = Field(
-        examples=[14],
-        description=(
-            "The generation of the rollout's start or rollback. Once it has finished, the "
-            "generation of its change, or of the guards that it has kept."
-        ),
-    )
-    reason: str = Field(
-        examples=[""],
-        description="Why it was stopped or rolled back and what it kept, or why it is overdue.",
-    )
-    records: list[str] = Field(
-        examples=[["rules/shop"]], description="The first few records that the rollout changes."
-    )
-    record_count: int = Field(examples=[1])
-    author: str = Field(examples=["deploy"])
-    note: str = Field(examples=["the new checkout"])
-    created_at: Time
-    changed_at: Time
-    actions: list[str] = Field(
-        examples=[["promote", "abort"]], description="The actions that are currently available."
-    )
-
-
-class RolloutGateway(Model):
-    """A gateway in a rollout."""
-
-    gateway: str = Field(examples=["eu-1/gw-1"])
-    wave: int = Field(examples=[1], description="The first wave that includes the gateway.")
-    callers: int = Field(
-        examples=[10],
-        description="The percentage of callers that should currently get the new rules.",
-    )
-    status: WaveStatus = Field(examples=["acked"])
-    error: str = Field(
-        examples=[""], description="The reason that the gateway rejected the change."
-    )
-
-
-class VariantTraffic(Model):
-    """The requests for the changed apps under one set of rules."""
-
-    requests: int = Field(examples=[1200])
-    errors: int = Field(
-        examples=[2],
-        description="The number of requests that got a 5xx response or matched no route.",
-    )
-
-
-class RolloutTraffic(Model):
-    """Request counts across all gateways since the current wave started."""
-
-    new: VariantTraffic
-    old: VariantTraffic
-    baseline: VariantTraffic | None = Field(
-        description="The ten minutes before the rollout, which the new rules are compared with "
-        "while no request uses the old rules. Otherwise null."
-    )
-
-
-class RolloutWave(Model):
-    """A wave of a rollout."""
-
-    reach: str = Field(
-        examples=["10% of the callers at 1 of 2 gateways"],
-        description="Who has the change in this wave.",
-    )
-    status: Literal["pending", "current", "failed", "done", "undone"] = Field(examples=["current"])
-
-
-class RolloutDiff(Model):
-    """An app, a rules document or the global plugins, before and after a rollout."""
-
-    record: str = Field(examples=["apps/shop"])
-    before: Any = Field(examples=[{"limit": 600}], description="Null if the record is new.")
-    after: Any = Field(examples=[{"limit": 60}], description="Null if the record is deleted.")
-
-
-class RolloutView(RolloutSummary):
-    """A rollout with its gateways and its traffic."""
-
-    strategy: Strategy
-    plan: list[RolloutWave] = Field(description="The waves, in order.")
-    rollback: RollbackOffer | None = Field(
-        default=None,
-        description="Whether the caller can roll back a finished rollout's change or kept guards. "
-        "Present only when reading a rollout that has stored one.",
-    )
-    edit: dict[str, Any] | None = Field(
-        default=None,
-        examples=[{"apps": {"shop": {"limit": 60}}}],
-        description="The edit as a change that can be applied again. Present only with "
-        "`?diff=true`, for a rollout with `has_edit`.",
-    )
-    approved_by: list[str] = Field(
-        examples=[["ops-1"]],
-        description="A tenant's token sees only its own name, and `another user` for the others.",
-    )
-    leader: str | None = Field(
-        examples=["eu-1/gw-1"], description="The gateway that evaluates and advances the rollout."
-    )
-    gateways: list[RolloutGateway] = Field(
-        description="A tenant's token sees only the tenant's own remote gateways."
-    )
-    hidden_gateways: int = Field(
-        examples=[0], description="The number of gateways in the rollout that are not listed."
-    )
-    traffic: RolloutTraffic | None = Field(
-        description="Traffic by rules version, or null unless both versions are in use."
-    )
-    diff: list[RolloutDiff] | None = Field(
-        default=None,
-        description=(
-            "Present only with `?diff=true`. Covers the first 20 apps, rules, policies and "
-            "global plugins, and is empty once the rollout is complete."
-        ),
-    )
-
-
-class RolloutList(Model):
-    """Recent rollouts, newest first."""
-
-    rollouts: list[RolloutSummary]
-
-
 _MAX_STORED_KEYS: Final = 20
 """Maximum number of record keys stored in a rollout's head."""
 _ABORTED_BY: Final = re.compile(f"(?<={ABORTED_BY}).*", re.DOTALL)
 _ROLLOUT_RESPONSE = ResponseSpec(200, "The rollout.", RolloutView)
 _CONFLICT_RESPONSE = ResponseSpec(409, "The action is not valid in the rollout's current state.")
-
-
-class RolloutQuery(Model):
-    """Query parameters for reading a rollout."""
-
-    diff: bool = Field(
-        default=False, examples=[True], description="Include the values that the rollout changes."
-    )
-
-
-class PromoteQuery(Model):
-    """Query parameters that make a promotion idempotent."""
-
-    wave: int = Field(
-        default=0,
-        ge=0,
-        le=100,
-        examples=[1],
-        description="Promote only if this is the current wave.",
-    )
-
-
-class AbortQuery(Model):
-    """Query parameters for aborting a rollout."""
-
-    reopen: bool = Field(
-        default=False, examples=[False], description="Also discard the guards that it added."
-    )
-
-
-class RemoveGatewayQuery(Model):
-    """Query parameters for removing a permanently unavailable gateway."""
-
-    gateway: str = Field(
-        default="",
-        max_length=600,
-        examples=["eu-1/gw-2"],
-        description="The gateway's name, as listed in the rollout.",
-    )
 
 
 _ACTION_DESCRIPTIONS: Final = {
