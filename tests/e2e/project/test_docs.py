@@ -514,6 +514,7 @@ def test_documented_metrics_exist() -> None:
     for page in (
         "README.md",
         "features/hosts.md",
+        "features/load-balancing.md",
         "features/capacity.md",
         "guides/monitoring.md",
         "guides/troubleshooting.md",

@@ -23,7 +23,7 @@ ANSWERS = {
     "How do I redirect my visitors from HTTP to HTTPS?": "features/tls/#redirect-http-to-https",
     "can I use my own ssl certificate": "features/certificates/#use-your-own-certificates",
     "blocking <b>IP</b> addresses": "features/plugins/#block-an-address",
-    "stiky sessions": "features/hosts/#sticky-sessions",
+    "stiky sessions": "features/load-balancing/#sticky-sessions",
     "max_staleness": "reference/settings/#accessmax_staleness",
     "--shutdown-timeout": "guides/deploy-without-downtime/",
 }

@@ -407,7 +407,7 @@ def test_two_percent_or_fewer_suffer_at_ten_requests_per_second(name: str, seed:
 
 
 KNOWN_WORSE = {26}
-"""Hosts at their capacity, which docs/features/hosts.md lists under "What avoidance cannot do"."""
+"""Hosts at their capacity; see "What avoidance cannot do" in docs/features/load-balancing.md."""
 
 
 @pytest.mark.parametrize(
