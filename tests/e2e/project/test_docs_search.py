@@ -22,8 +22,11 @@ LINKS = f"[...{DIALOG}.querySelectorAll('[role=option]')].map(link => link.href)
 ANSWERS = {
     "How do I redirect my visitors from HTTP to HTTPS?": "features/tls/#redirect-http-to-https",
     "can I use my own ssl certificate": "features/certificates/#use-your-own-certificates",
-    "blocking <b>IP</b> addresses": "features/plugins/#block-an-address",
+    "blocking <b>IP</b> addresses": "features/plugins/#block-or-allow-ip-addresses",
     "stiky sessions": "features/load-balancing/#sticky-sessions",
+    "whitelist IP": "features/plugins/#block-or-allow-ip-addresses",
+    "does it support HTTP/3": "limitations/#no-tcp-udp-or-http3",
+    "self signed cert": "features/certificates/#use-the-built-in-ca",
     "max_staleness": "reference/settings/#accessmax_staleness",
     "--shutdown-timeout": "guides/deploy-without-downtime/",
 }
