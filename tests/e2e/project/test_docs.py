@@ -605,7 +605,7 @@ def test_snapshot_errors_are_documented() -> None:
 
 def test_phases_and_fixed_settings_are_described() -> None:
     """Shutdown phases and settings that cannot be reloaded are documented."""
-    text = section("features/gateway-process.md", "## Lifecycle")
+    text = section("features/gateway-process.md", "## Reload, restart or stop a gateway")
     assert [phase for phase in Phase if f"`{phase}`" not in text] == []
     for place in restart_only_settings(settings_model()):
         name = ".".join(place)

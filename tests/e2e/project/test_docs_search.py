@@ -1,5 +1,6 @@
 """The documentation site's search, used by keyboard in a real browser."""
 
+import json
 import shutil
 import subprocess
 import sys
@@ -27,14 +28,16 @@ ANSWERS = {
     "whitelist IP": "features/plugins/#block-or-allow-ip-addresses",
     "does it support HTTP/3": "limitations/#no-tcp-udp-or-http3",
     "self signed cert": "features/certificates/#use-the-built-in-ca",
+    "keep a user on the same backend": "features/load-balancing/#sticky-sessions",
     "max_staleness": "reference/settings/#accessmax_staleness",
     "--shutdown-timeout": "guides/deploy-without-downtime/",
 }
 
 
-@pytest.fixture
-def build(tmp_path: Path) -> Path:
+@pytest.fixture(scope="module")
+def build(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The folder of a fresh build of the site."""
+    tmp_path = tmp_path_factory.mktemp("docs")
     for folder in ("docs", "infra/site"):
         shutil.copytree(REPO / folder, tmp_path / folder)
     shutil.copy(REPO / "zensical.toml", tmp_path)
@@ -49,6 +52,17 @@ async def site(build: Path) -> AsyncIterator[str]:
     app.router.add_static("/manual", build)
     async with TestServer(app) as server:
         yield str(server.make_url("/manual/"))
+
+
+def test_keywords_belong_to_sections(build: Path) -> None:
+    """A renamed heading would otherwise lose its keywords unnoticed."""
+    sections = {
+        item["location"] for item in json.loads((build / "search.json").read_text())["items"]
+    }
+    lines = (build / "assets/search/keywords.txt").read_text().splitlines()
+    locations = [line.split()[0] for line in lines if line and not line.startswith("#")]
+    assert [location for location in locations if location not in sections] == []
+    assert len(locations) == len(set(locations))
 
 
 async def test_search_answers_questions_and_finds_names(site: str, chromium: Chromium) -> None:

@@ -2,10 +2,10 @@
 import MiniSearch from "./vendor/minisearch/index.js";
 import { stemmer } from "./vendor/stemmer/index.js";
 
-/** @typedef {{title: string, text: string, path: string[]}} Section */
+/** @typedef {{location: string, title: string, text: string, path: string[]}} Section */
 /** @typedef {{id: number, terms: string[]}} Result */
 
-const FIELD_WEIGHTS = { title: 2, page: 1.5, text: 1 };
+const FIELD_WEIGHTS = { title: 2, keywords: 2, page: 1.5, text: 1 };
 /** @type {Record<string, number>} */
 const TAB_WEIGHTS = { Reference: 0.6 };
 // The default of `b` is 0.7, which buries the long tables of errors and their remedies.
@@ -77,8 +77,11 @@ const indexedTermsOf = (word) => [...new Set([word.toLowerCase(), ...termsOf(wor
 const exactly = (term) => ({ queries: [term], processTerm: () => term });
 
 export class Index {
-  /** @param {Section[]} sections */
-  constructor(sections) {
+  /**
+   * @param {Section[]} sections
+   * @param {Map<string, string>} keywords Further words to find a section by, for its location.
+   */
+  constructor(sections, keywords) {
     this.sections = sections;
     this.index = new MiniSearch({
       fields: Object.keys(FIELD_WEIGHTS),
@@ -87,7 +90,13 @@ export class Index {
       searchOptions: { processTerm: termsOf },
     });
     this.index.addAll(
-      sections.map(({ title, text, path }, id) => ({ id, title, text, page: path.at(-1) })),
+      sections.map(({ location, title, text, path }, id) => ({
+        id,
+        title,
+        text,
+        page: path.at(-1),
+        keywords: keywords.get(location),
+      })),
     );
   }
 

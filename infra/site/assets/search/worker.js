@@ -6,12 +6,20 @@ const PAGE_SIZE = 10;
 /** @type {import("./ranking.js").Index} */
 let index;
 
+/** Returns each section's keywords by its absolute URL, which is how the theme identifies it. */
+async function fetchKeywords() {
+  const response = await fetch("keywords.txt");
+  const rows = (await response.text()).matchAll(/^([^#\s]\S*) +(.*)$/gm);
+  const site = new URL("../../", self.location.href);
+  return new Map([...rows].map(([, path, keywords]) => [new URL(path, site).href, keywords]));
+}
+
 /** @param {{type: number, data: any}} message */
 async function answer({ type, data }) {
   if (type === SETUP) {
     // The theme starts a classic worker, which cannot have import statements.
     const { Index } = await import("./ranking.js");
-    index = new Index(data.items);
+    index = new Index(data.items, await fetchKeywords());
     postMessage({ type: READY });
   } else if (type === QUERY) {
     // The theme escapes the query as HTML.
