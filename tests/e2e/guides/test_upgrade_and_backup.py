@@ -5,7 +5,12 @@ import shutil
 import pytest
 
 from smartgw.features.gateways.local.directory import MachineDirectory
-from tests.support.guides.guide_packages import add_clone, download_dependencies, install_package
+from tests.support.guides.guide_packages import (
+    add_clone,
+    download_dependencies,
+    install_package,
+    turn_off_compiling,
+)
 from tests.support.guides.reader import EXTERNAL_MARKS, Command, Guide, Operator, follow
 from tests.support.machines.internet import INSTALL_TIMEOUT, SystemdMachine
 
@@ -25,9 +30,7 @@ def test_an_installation_is_upgraded_restored_and_rebuilt(
     dependencies = download_dependencies(tmp_path_factory.mktemp("index"))
     for machine in (gateway, host):
         add_clone(machine, dependencies)
-    # Compiling each version would take minutes.
-    settings = gateway.root / "etc/systemd/system/smartgw.service.d/uncompiled.conf"
-    settings.write_text("[Service]\nEnvironment=SMARTGW_NATIVE=off\n")
+    turn_off_compiling(gateway)
     operator.type("gw-1", "./install init --domain apps.example.com --cluster east")
     host.start("umask 077 && ./install --role host").finish(INSTALL_TIMEOUT)
     operator.connect_app("shop", "shop-1", "--install")

@@ -14,6 +14,7 @@ from tests.support.guides.guide_packages import (
     add_package_index,
     add_python,
     download_dependencies,
+    turn_off_compiling,
 )
 from tests.support.guides.reader import EXTERNAL_MARKS, Operator
 from tests.support.machines.internet import INSTALL_TIMEOUT, SystemdMachine
@@ -87,9 +88,7 @@ def test_an_upgrade_moves_the_services_to_another_python(
     for machine in (gateway, host):
         machine.run(f"rm /usr/local/bin/{PYTHON.name}")
         mount_python(machine, PRIVATE)
-    # Compiling each version would take minutes.
-    settings = gateway.root / "etc/systemd/system/smartgw.service.d/uncompiled.conf"
-    settings.write_text("[Service]\nEnvironment=SMARTGW_NATIVE=off\n")
+    turn_off_compiling(gateway)
 
     def invite(arguments: str) -> str:
         return gateway.run(f"smartgw invite {arguments} 2> /dev/null").splitlines()[0]

@@ -79,6 +79,12 @@ def add_python(machine: SystemdMachine) -> None:
     machine.run(f"ln -s {PYTHON} /usr/local/bin/")
 
 
+def turn_off_compiling(machine: SystemdMachine) -> None:
+    """Keep the machine's gateway uncompiled, because compiling each version would take minutes."""
+    settings = machine.root / "etc/systemd/system/smartgw.service.d/uncompiled.conf"
+    settings.write_text("[Service]\nEnvironment=SMARTGW_NATIVE=off\n")
+
+
 def add_package_index(machine: SystemdMachine, dependencies: Path) -> None:
     """Give the installer its dependencies and its Python, and take this checkout off the PATH."""
     add_python(machine)
