@@ -9,6 +9,7 @@ from typing import Final
 
 from smartgw.base.errors import Reason
 from smartgw.base.permissions import DEFAULT_TENANT
+from smartgw.routing.access_config import budget_group_name
 from smartgw.routing.snapshot import Snapshot, VirtualHost
 from smartgw.telemetry.traffic_counts import ANONYMOUS, OTHER, UNKNOWN, MeteredUsage, UsageLabels
 from smartgw.transport.exchange import Exchange, PricedCall, Sent
@@ -226,7 +227,7 @@ class UsageMeter:
             caller = UNKNOWN if exchange.reason in _AUTH_FAILURES else ANONYMOUS
         else:
             caller = consumer.text
-            group = consumer.budget_group or ""
+            group = budget_group_name(consumer.budget_group)
         report = None if exchange.call is None else exchange.call.report
         model = "" if report is None else report.model
         labels = (vhost.app_id, caller, model, vhost.tenant or DEFAULT_TENANT, group, name)

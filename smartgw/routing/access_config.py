@@ -60,6 +60,11 @@ def budget_group_id(tenant: str, name: str) -> str:
     return f"{tenant}.{name}"
 
 
+def budget_group_name(group_id: str) -> str:
+    """Return the name in a `BudgetGroup.id`. A name has no dot, so it is returned unchanged."""
+    return group_id.rpartition(".")[2]
+
+
 @dataclass(frozen=True, slots=True)
 class UnitBudgets:
     """Budget capacities in units. None means that there is no such budget.

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple, Self
 
+from smartgw.routing.access_config import budget_group_name
 from smartgw_hosts.protocol.strict_json import parse_object
 
 MAX_DAYS: Final = 31
@@ -35,7 +36,7 @@ class UsageKey(NamedTuple):
         tenant: the app's tenant when the call was made, so that a later owner of the app id does
             not see the row. Empty if it is not known; then only the platform sees the row.
         model: empty for requests without a model.
-        group: the budget group of the caller's key when the call finished, or empty.
+        group: the name of the key's budget group when the call finished, or empty.
         hostname: the app's name or wildcard that the client used. Empty if it was not recorded.
     """
 
@@ -110,7 +111,8 @@ def read_document(document: bytes) -> Iterator[tuple[UsageKey, UsageSums]]:
                 [str(hostname), received, sent],
             ) if len(numbers) in (_ROW_NUMBERS, _ROW_NUMBERS + 1):
                 numbers[_ROW_NUMBERS:_ROW_NUMBERS] = received, sent
-                key = UsageKey(app_id, caller, model, tenant, group, hostname)
+                # Some stored rows have the group's ID instead of its name.
+                key = UsageKey(app_id, caller, model, tenant, budget_group_name(group), hostname)
                 yield key, UsageSums(*map(int, numbers))
             case _:
                 raise ValueError("invalid row format")

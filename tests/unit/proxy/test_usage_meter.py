@@ -171,6 +171,16 @@ async def test_a_valid_key_is_counted_and_limited_on_a_public_app() -> None:
     assert (sums.calls, sums.refusals) == (5, 2)
 
 
+async def test_usage_has_the_name_of_the_keys_budget_group() -> None:
+    gateway = InProcessProxy()
+    gateway.put_app("shop", "acme")
+    key = gateway.put_key("anna", "shop", tenant="acme", budget_group="team")
+    exchange = start(gateway, {"X-Api-Key": key})
+    assert await gateway.outcome(exchange) == ADMITTED
+    finish(gateway, exchange)
+    assert list(take(gateway)) == [SHOP._replace(caller=key_id_of("anna"), group="team")]
+
+
 async def test_any_other_credential_leaves_a_public_app_working() -> None:
     gateway = InProcessProxy()
     gateway.put_app("shop", "acme")

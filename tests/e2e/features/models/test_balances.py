@@ -7,7 +7,7 @@ from contextlib import ExitStack
 import pytest
 
 from tests.support.gateways.budget_gateway import BudgetGateway
-from tests.support.gateways.gateway import Config
+from tests.support.gateways.gateway import Config, wait_until
 from tests.support.processes.servers import Valkey
 
 PATH = "/.well-known/smartgw/budgets"
@@ -43,6 +43,13 @@ def test_reading_is_free_and_needs_no_scope_or_route(metered: BudgetGateway) -> 
         status = gateway.request(host.hostname, "/v1/models", "GET", bearer).status
         assert status == (200 if remaining else 429)
     assert gateway.request(host.hostname, PATH).status == 401
+
+    # The operator's list comes from the recorded usage, as do the budgets of other clusters.
+    def remaining_in_group() -> list[int]:
+        balances = json.loads(gateway.internal("/api/v3/budgets")[1])["budgets"]
+        return [balance["remaining"] for balance in balances if balance["group"] == "lab"]
+
+    wait_until(lambda: remaining_in_group() == [10], description=lambda: str(remaining_in_group()))
 
 
 def test_the_path_never_reaches_a_host(metered: BudgetGateway) -> None:

@@ -44,6 +44,13 @@ def test_a_document_replaces_its_earlier_version_in_any_order_of_days() -> None:
     assert not sums.take_changes()
 
 
+def test_a_row_that_was_stored_with_the_groups_id_counts_for_the_group() -> None:
+    sums = MonthSums(FIRST)
+    sums.put("2027-01-01.east.0", document(5, "ann", group="acme.team"))
+    sums.put("2027-01-01.west.0", document(2, "ann", group="team"))
+    assert sums.take_changes() == dict.fromkeys((ANN, TEAM), Spent(DAY, 7, 7))
+
+
 def test_a_group_counts_the_callers_beyond_the_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(usage_book, "MAX_ROWS", 10)
     monkeypatch.setattr(spending, "MAX_SPENDERS", 5)
