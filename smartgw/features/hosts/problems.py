@@ -36,7 +36,7 @@ HOSTS_OUTDATED = ProblemType(
     severity=Severity.INFO,
     message="Hosts in {cluster} have not been upgraded to {release}: {hosts}.",
     effect="They keep serving, but lack the latest fixes.",
-    next="To get the command that upgrades a host, run: smartgw invite upgrade",
+    next="Once all gateways are upgraded, get the command for the hosts: smartgw invite upgrade",
 )
 TUNNELS_MISSING = ProblemType(
     id="tunnels_missing",
