@@ -111,7 +111,7 @@ def read_document(document: bytes) -> Iterator[tuple[UsageKey, UsageSums]]:
                 [str(hostname), received, sent],
             ) if len(numbers) in (_ROW_NUMBERS, _ROW_NUMBERS + 1):
                 numbers[_ROW_NUMBERS:_ROW_NUMBERS] = received, sent
-                # Some stored rows have the group's ID instead of its name.
+                # Builds between 0.1.0 and 0.2.0 stored the group's ID instead of its name.
                 key = UsageKey(app_id, caller, model, tenant, budget_group_name(group), hostname)
                 yield key, UsageSums(*map(int, numbers))
             case _:

@@ -27,7 +27,7 @@ ANSWERS = {
     "stiky sessions": "features/load-balancing/#sticky-sessions",
     "whitelist IP": "features/plugins/#block-or-allow-ip-addresses",
     "does it support HTTP/3": "limitations/#no-tcp-udp-or-http3",
-    "self signed cert": "features/certificates/#use-the-built-in-ca",
+    "self signed cert": "features/certificates/#use-the-built-in-ca-for-self-signed-certificates",
     "keep a user on the same backend": "features/load-balancing/#sticky-sessions",
     "max_staleness": "reference/settings/#accessmax_staleness",
     "--shutdown-timeout": "guides/deploy-without-downtime/",
