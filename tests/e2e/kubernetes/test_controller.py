@@ -467,8 +467,12 @@ def test_a_change_that_waits_for_another_cluster_shows_in_the_status(stack: Stac
     fields = {name: app[name] for name in ("hostnames", "acme", "plain_http")}
     apply(stack.gateway, apps={site: {**fields, "labels": labels}})
 
-    allowlist = {"nginx.ingress.kubernetes.io/whitelist-source-range": "192.0.2.0/24"}
-    stack.api.apply(ingress("shared", annotations=allowlist))
+    # The guard takes effect at once, so it is the new Host header that waits.
+    annotations = {
+        "nginx.ingress.kubernetes.io/whitelist-source-range": "192.0.2.0/24",
+        "nginx.ingress.kubernetes.io/upstream-vhost": "web.internal",
+    }
+    stack.api.apply(ingress("shared", annotations=annotations))
     wait_event(stack, "shop", "shared", "--release west")
 
     def entry() -> Any:
