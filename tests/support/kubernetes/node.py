@@ -69,7 +69,10 @@ for setting in vm/overcommit_memory=1 kernel/panic=10 kernel/panic_on_oops=1; do
     echo ${{setting#*=}} > $file
     mount --bind $file /proc/sys/${{setting%=*}}
 done
-for path in /run /var/log /var/lib /opt; do mount -t tmpfs none $path; done
+for path in /run /var/log /var/lib; do mount -t tmpfs none $path; done
+# containerd would create a directory here on the real machine. Python may be installed here too.
+mount --rbind /opt /opt
+read_only /opt
 mount --make-rshared /
 echo booted
 cat
