@@ -39,7 +39,10 @@ _CONFIG_SHARE: Final = 0.8
 _MIN_CONFIG_BYTES: Final = 16 << 20
 _MIN_CHECK_BYTES: Final = 48 << 20
 CONNECTION_BYTES: Final = 32 << 10
-"""The memory to allow for an idle TLS connection. An idle WebSocket takes about 22 KiB."""
+"""The estimated memory of an idle TLS connection, which is a tenth more with a post-quantum key.
+
+It only limits and ranks connections. Whether memory is low is always measured.
+"""
 _MIN_CONNECTIONS: Final = 2_048
 """One address gets half of these, which covers the default `limits.connections_per_address`."""
 _MAX_STREAM_BUFFER_BYTES: Final = 512 << 20

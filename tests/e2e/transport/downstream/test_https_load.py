@@ -36,7 +36,9 @@ UNKNOWN_NAME_HANDSHAKES, WARMUP_HANDSHAKES = 20_000, 5_000
 """Total handshakes, and the warm-up handshakes before the first memory sample."""
 MAX_GROWTH_BYTES = 256 * 1024
 IDLE, SETTLED = 1_000, 200
-MAX_KIB_PER_CONNECTION = {1_024: 24.0, 65_536: 48.0}
+OPENSSL_GROWTH_KIB = 12.0 if ssl.OPENSSL_VERSION_INFO >= (3, 5) else 0.0
+"""A bare `SSLObject` takes 32 KiB in OpenSSL 3.6 and 21 in 3.0, mostly for its ML-KEM key."""
+MAX_KIB_PER_CONNECTION = {1_024: 24.0 + OPENSSL_GROWTH_KIB, 65_536: 48.0 + OPENSSL_GROWTH_KIB}
 LOCAL_CA = {"acme": {"directories": ["local"]}}
 
 
