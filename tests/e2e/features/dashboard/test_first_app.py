@@ -130,5 +130,6 @@ async def test_an_app_is_served_on_a_custom_domain(
             if tenant:
                 await dashboard.assert_never_received("bakery", "gw-1")
             else:
-                await dashboard.wait_text("machines.gw-1")
-                assert not await dashboard.can_click("Roll back", within="machines.gw-1")
+                # The supervisor's own writes came earlier. Nobody should be able to undo those.
+                await dashboard.wait_text(f"Created API token {app}-admin")
+                assert "gw-1" not in await dashboard.text("main")

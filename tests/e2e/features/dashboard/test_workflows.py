@@ -98,6 +98,7 @@ class App:
 
     async def run_shown_command(self, dashboard: Dashboard) -> None:
         """Run the CLI equivalent that the open dialog shows."""
+        await dashboard.wait_text("smartgw", f"{DIALOG} .cli code")
         program, *arguments = shlex.split(await dashboard.text(f"{DIALOG} .cli code"))
         assert program == "smartgw"
         assert main([*arguments, "--endpoint", f"127.0.0.1:{self.gateway.internal_port}"]) == 0
@@ -364,6 +365,7 @@ async def test_suspend_resume_and_delete(app: App, user: str) -> None:
     stop = "Suspend app" if user == "operator" else "Retire app"
     async with app.open(user, "settings") as dashboard:
         await dashboard.click(stop)
+        await dashboard.wait_text(stop, DIALOG)
         changed = app.api("PUT", "", {**STICKY, "tenant": "acme", "limit": 54_321})
         await dashboard.click(stop)
         await dashboard.click("Reload")

@@ -233,7 +233,7 @@ def test_budgets_report_each_threshold_once_across_a_change_of_leader() -> None:
         thrifty = first.call_ok("POST", "keys", {**fields, "budget": {"month": 5000}})
         host = first.cluster.host(per_request(_use_850_tokens))
         app = {"tenant": "acme", "protocol": "llm", "callers": ["keys"]}
-        first.call_ok("PUT", f"apps/{host.app}?wait=30", app)
+        first.call_ok("PUT", f"apps/{host.app}?wait=30&force=true", app)
 
         def call(platform: Platform, key: dict[str, str], max_tokens: int) -> int:
             body = b'{"max_tokens": %d}' % max_tokens
