@@ -1440,7 +1440,7 @@ class RouteExplanation(TypedDict):
     unrouted: list[UnroutedHost]
     steps: list[ExplainedStep]
 
-class RouteSplit(TypedDict):
+class RouteShares(TypedDict):
     route: str | None
     fixed_status: int | None
     shares: list[UpstreamShare]
@@ -1471,7 +1471,7 @@ class RulesAdvice(TypedDict):
 class RulesSummary(TypedDict):
     routes: list[RouteSummary]
     found: int
-    splits: list[RouteSplit]
+    splits: list[RouteShares]
     upstreams: list[UpstreamSummary]
     plugins: list[str]
 
@@ -1524,7 +1524,7 @@ class SignInMethods(TypedDict):
 
 class SplitPreview(TypedDict):
     rules: dict[str, Any]
-    split: RouteSplit
+    split: RouteShares
 
 class StateDigest(TypedDict):
     digest: str

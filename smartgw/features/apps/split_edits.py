@@ -10,7 +10,7 @@ from typing import Any, Final
 from pydantic import Field
 
 from smartgw.control.api.models import Model
-from smartgw.features.apps.splits import WHOLE, RouteSplit
+from smartgw.features.apps.splits import WHOLE, RouteShares
 
 _DEFAULT_ROUTE: Final = "all"
 """The route that an app without routes gets, to hold its split."""
@@ -44,7 +44,9 @@ class BadSplit(ValueError):
         self.pointer = pointer
 
 
-def with_split(document: Mapping[str, Any], current: RouteSplit, edit: SplitEdit) -> dict[str, Any]:
+def with_split(
+    document: Mapping[str, Any], current: RouteShares, edit: SplitEdit
+) -> dict[str, Any]:
     """Return a copy of the rules with new shares for the route of `current`. Raises BadSplit."""
     first, *others = current.shares
     if unknown := edit.shares.keys() - {share.upstream for share in others}:

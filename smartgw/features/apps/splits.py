@@ -32,7 +32,7 @@ class UpstreamShare(Model):
     )
 
 
-class RouteSplit(Model):
+class RouteShares(Model):
     """Where a route sends its requests."""
 
     route: str | None = Field(examples=["beta"], description="Null if the app has no routes.")
@@ -47,7 +47,7 @@ class RouteSplit(Model):
     )
 
 
-def route_splits(rules: Rules, hosts: HealthyHosts) -> list[RouteSplit]:
+def route_splits(rules: Rules, hosts: HealthyHosts) -> list[RouteShares]:
     """Return the split of each route, in document order."""
     return [_split(rules, route, hosts) for route in rules.routes or (Route("", ()),)]
 
@@ -69,7 +69,7 @@ def split_warnings(rules: Rules, hosts: HealthyHosts) -> Iterator[RouteAdvice]:
                 yield RouteAdvice(split.route, message)
 
 
-def _split(rules: Rules, route: Route, hosts: HealthyHosts) -> RouteSplit:
+def _split(rules: Rules, route: Route, hosts: HealthyHosts) -> RouteShares:
     upstreams = dict(rules.upstreams)
     upstreams[HOSTS] = remaining_hosts(route.to, upstreams)
     targets = [upstreams.get(name) for name, _ in route.to]
@@ -84,7 +84,7 @@ def _split(rules: Rules, route: Route, hosts: HealthyHosts) -> RouteSplit:
         if (receiver := next(usable, None)) is not None:
             effective[receiver] += part
     answers = [plugin for plugin in (*rules.plugins, *route.plugins) if plugin.fixed_status]
-    return RouteSplit(
+    return RouteShares(
         route=route.name or None,
         fixed_status=answers[0].fixed_status if answers else None,
         reaches_upstreams=all(plugin.admits_only_some() for plugin in answers),

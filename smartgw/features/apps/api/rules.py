@@ -46,7 +46,7 @@ from smartgw.features.apps.restricted_urls import FIELD, added_urls
 from smartgw.features.apps.route_analysis import RouteAdvice, route_warnings
 from smartgw.features.apps.rules_toml import format_rules
 from smartgw.features.apps.split_edits import BadSplit, SplitEdit, with_split
-from smartgw.features.apps.splits import HealthyHosts, RouteSplit, route_splits, split_warnings
+from smartgw.features.apps.splits import HealthyHosts, RouteShares, route_splits, split_warnings
 from smartgw.proxy import app_rules
 from smartgw.proxy.plugins.python.plugin import PythonPlugin
 from smartgw.routing.rules.describe import match_text, target_text, upstream_text
@@ -94,7 +94,7 @@ class SplitPreview(Model):
         examples=[{"routes": [{"name": "beta", "to": {"hosts": 75, "v2": 25}}]}],
         description="The app's rules with the new split.",
     )
-    split: RouteSplit
+    split: RouteShares
 
 
 class RulesAdvice(Model):
@@ -159,7 +159,7 @@ class RulesSummary(Model):
         description="Routes in evaluation order. The first match wins."
     )
     found: int = Field(examples=[1], description="The total number of match conditions.")
-    splits: list[RouteSplit] = Field(description="The traffic shares of each route in `routes`.")
+    splits: list[RouteShares] = Field(description="The traffic shares of each route in `routes`.")
     upstreams: list[UpstreamSummary]
     plugins: list[str] = Field(
         examples=[["headers"]], description="Plugins that run for every request."
@@ -512,7 +512,7 @@ def _summarize_rules(app_id: str, document: bytes) -> dict[str, Any]:
 
 
 def _splits(document: bytes | None, names: set[str], hosts: HealthyHosts) -> list[dict[str, Any]]:
-    """Return the `RouteSplit` of each route with one of these names."""
+    """Return the `RouteShares` of each route with one of these names."""
     rules = readable_rules(document)
     listed = tuple(route for route in rules.routes if route.name in names)
     return [split.model_dump() for split in route_splits(replace(rules, routes=listed), hosts)]

@@ -69,6 +69,14 @@ def test_schemas_avoid_what_client_generators_misread() -> None:
                 f"rename {schema['title']}"
             )
     assert all(map(str.isalnum, schemas)), "two models have the same name"
+    # An inline enum becomes a class that is named after its model and its field.
+    enums = {
+        model + name.title().replace("_", "")
+        for model, schema in schemas.items()
+        for name, field in schema.get("properties", {}).items()
+        if any("enum" in option for option in field.get("anyOf", [field]))
+    }
+    assert not enums & schemas.keys()
 
 
 def test_a_write_has_one_response_type() -> None:
