@@ -349,8 +349,12 @@ def test_releasing_a_lost_cluster_lets_the_other_change(clusters: tuple[Cluster,
     west.controller.terminate()
     west.agent.terminate()
     west.expect("east")
-    allowlist = {"nginx.ingress.kubernetes.io/allowlist-source-range": "192.0.2.0/24"}
-    east.api.patch("Ingress", "shop", "web", {"metadata": {"annotations": allowlist}})
+    # The guard takes effect at once, so it is the new Host header that waits.
+    annotations = {
+        "nginx.ingress.kubernetes.io/allowlist-source-range": "192.0.2.0/24",
+        "nginx.ingress.kubernetes.io/upstream-vhost": "web.internal",
+    }
+    east.api.patch("Ingress", "shop", "web", {"metadata": {"annotations": annotations}})
     wait_until(lambda: "Conflicted" in str(east.api.get("Ingress", "shop", "web")["status"]))
     east.expect("403")
 

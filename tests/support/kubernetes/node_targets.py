@@ -54,7 +54,7 @@ def _echo_pod(backend: str) -> Object:
     packages = Path(h2.__file__).parent.parent
     python = str(Path(sys.executable).resolve())
     command = [python, "-P", str(script), backend, str(ECHO_PORT)]
-    pod = _pod(*split_name(backend), command, [Path(sys.base_prefix), packages, script])
+    pod = _pod(*split_name(backend), command, [Path(sys.base_prefix).resolve(), packages, script])
     pod["spec"]["containers"][0]["env"] = [{"name": "PYTHONPATH", "value": str(packages)}]
     return pod
 

@@ -8,7 +8,6 @@ import re
 import socket
 import subprocess
 import time
-import venv
 from dataclasses import dataclass
 from pathlib import Path
 from xml.etree import ElementTree
@@ -22,6 +21,7 @@ from tests.support.gateways.gateway import BASE_DOMAIN, Cluster, Host, wait_unti
 from tests.support.paths import REPO
 from tests.support.processes.servers import die_with, find_binary, free_port
 from tests.support.processes.third_party import install_in_venv
+from tests.support.release.baseline import SYSTEM_PYTHON
 
 pytestmark = pytest.mark.external
 
@@ -162,7 +162,8 @@ def undocumented(findings: set[str]) -> set[str]:
 
 
 def test_tls_follows_mozillas_intermediate_profile(site: Site, tmp_path: Path) -> None:
-    venv.create(tmp_path, with_pip=True)
+    # sslyze needs nassl, which has no build for Python 3.15.
+    subprocess.run([SYSTEM_PYTHON, "-m", "venv", tmp_path], check=True)
     install_in_venv(tmp_path / "bin/python", "sslyze==6.3.1")
     assert not undocumented(sslyze_findings(str(tmp_path / "bin/sslyze"), site))
 
