@@ -96,7 +96,7 @@ def test_calls_need_a_key_and_a_budget(operator: Operator, tmp_path: Path) -> No
         call = guide.next("chat/completions")
         assert "x-ratelimit-identity-quota-limit: 50000000" in operator.repeat(call, REPLY)
         run_clients(operator, guide)
-        assert key.split("_")[1] in operator.repeat(guide.next("usage"), " 150\n")
+        assert key.split("_")[1] in operator.repeat(guide.next("usage"), " 150 ")
 
         trial_key = create_key(operator, guide)
         trial_call = fill(guide.next("chat/completions"), "KEY", trial_key)

@@ -3,11 +3,12 @@
 import json
 import socket
 import ssl
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, closing
 from dataclasses import replace
 from itertools import count
 from pathlib import Path
 from subprocess import Popen
+from urllib.error import HTTPError
 from urllib.parse import urlencode
 from urllib.request import HTTPCookieProcessor, HTTPSHandler, ProxyHandler, Request, build_opener
 
@@ -99,8 +100,16 @@ class _Browser:
 
     def visit(self) -> str:
         """Return the URL at which a visit to the shop ends, or "" if it fails."""
-        with suppress(OSError), self._opener.open(f"https://shop.{DOMAIN}:{self._port}/") as page:
-            return str(page.url)
+        return self._open(Request(f"https://shop.{DOMAIN}:{self._port}/"))
+
+    def _open(self, request: Request) -> str:
+        try:
+            with self._opener.open(request) as page:
+                return str(page.url)
+        except HTTPError as error:
+            error.close()
+        except OSError:
+            pass
         return ""
 
     def sign_in(self) -> None:
@@ -109,8 +118,8 @@ class _Browser:
         assert "/sign-in/password" in url, "the visitor is still signed in"
         form = {"request": url.partition("request=")[2], "username": "anna", "password": "secret"}
         headers = {"Origin": url.partition("/sign-in")[0]}
-        with suppress(OSError):  # the app's host may still be reconnecting
-            self._opener.open(Request(url, urlencode(form).encode(), headers)).close()
+        # This can end in an error page, because the app's host may still be reconnecting.
+        self._open(Request(url, urlencode(form).encode(), headers))
         wait_until(lambda: self.visit().startswith("https://shop."))
 
 
