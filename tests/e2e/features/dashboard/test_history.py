@@ -28,7 +28,7 @@ from tests.support.gateways.rollout_gateways import (
 pytestmark = pytest.mark.slow
 
 DIALOG = "dialog[open]"
-TENANT = issuer.token(sub="ann", tenants=["acme"])
+TENANT = issuer.token(sub="ann", tenants=["acme"], exp=1 << 34)
 
 
 @pytest.fixture(scope="module")

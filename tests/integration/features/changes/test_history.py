@@ -13,7 +13,7 @@ from tests.support.api import issuer
 from tests.support.in_process.gateway import in_process_gateway
 from tests.support.processes.servers import Nats
 
-ACME = issuer.token(sub="anna", tenants=["acme"])
+ACME = issuer.token(sub="anna", tenants=["acme"], exp=1 << 34)
 HASHES = [hash_password(b"password", bytes([number]) * 16) for number in range(2)]
 RULES = {"routes": [{"name": "api", "match": [{"prefix": "/api"}]}, {"name": "rest"}]}
 
