@@ -672,12 +672,20 @@ def _disconnected_original(history: History, time: float) -> str | None:
 
 
 def _interruption(history: History, restart: Event) -> float:
-    """Return the seconds from the first to the last new request that only a restart has failed."""
+    """Return the seconds from the first to the last new request that only a restart has failed.
+
+    While another gateway of its cluster serves, a stopping gateway lets its requests finish. Its
+    own address therefore counts only from its exit, which is the end of the event.
+    """
+    machine = restart.step.machine
+    others = (name for name in topology.MEMBERS if name != machine)
+    has_sibling = any(GATEWAYS[name] == GATEWAYS.get(machine) for name in others)
     starts = [
         request.start
         for request in history.of_kind("read", "write", "stream")
         if request.failed
-        and request.start >= restart.start
+        and request.start
+        >= (restart.end if has_sibling and request.gateway == machine else restart.start)
         and _disturbances(history, request.start, request.end) == [restart]
     ]
     return max(starts) - min(starts) if starts else 0.0

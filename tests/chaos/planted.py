@@ -97,7 +97,7 @@ BUGS = {
         path="smartgw/settings/sections/processes.py",
         correct="drain_timeout: Seconds = Field(\n        default=5.0,",
         wrong="drain_timeout: Seconds = Field(\n        default=25.0,",
-        step="restart-gateway:gw-1",
+        step="restart-gateway:gw-3",
         check="availability",
     ),
     "drain-host-slowly": Bug(

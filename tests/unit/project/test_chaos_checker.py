@@ -231,14 +231,30 @@ def test_a_burst_loses_no_client_and_excuses_nothing() -> None:
 
 
 @pytest.mark.parametrize(
-    ("kind", "machine"), [("restart-gateway", "gw-1"), ("restart-host", "sidecar-1")]
+    ("kind", "machine", "gateway"),
+    [
+        ("restart-gateway", "gw-3", "gw-3"),
+        ("restart-gateway", "gw-1", "gw-2"),
+        ("restart-host", "sidecar-1", "gw-1"),
+    ],
 )
 @pytest.mark.parametrize(("seconds", "expected"), [(14, []), (15, ["availability"])])
 def test_a_restart_is_a_short_interruption(
-    kind: str, machine: str, seconds: int, expected: list[str]
+    kind: str, machine: str, gateway: str, seconds: int, expected: list[str]
 ) -> None:
-    failures = [request("read", start, app="blog", status=503) for start in (81, 81 + seconds)]
+    failures = [
+        request("write", start, app="blog", gateway=gateway, status=503)
+        for start in (81, 81 + seconds)
+    ]
     assert violated(requests=failures, events=[fault(kind, machine)]) == expected
+
+
+@pytest.mark.parametrize(("seconds", "expected"), [(14, []), (15, ["availability"])])
+def test_a_gateway_with_a_sibling_may_finish_its_requests_first(seconds, expected) -> None:
+    restart = fault("restart-gateway", "gw-1")
+    starts = (restart.start, restart.end, restart.end + seconds)
+    failures = [request("read", start, status=0) for start in starts]
+    assert violated(requests=failures, events=[restart]) == expected
 
 
 def test_a_restart_does_not_excuse_a_read_that_has_another_host() -> None:
