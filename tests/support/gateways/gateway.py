@@ -397,6 +397,13 @@ class Gateway(Server):
         """Return the reason for a host's state, or "" if the host is unknown."""
         return str(self.host_record(host_id).get("reason", ""))
 
+    def wait_until_settled(self) -> None:
+        """Wait until every worker has applied the shared state that the gateway has read."""
+        wait_until(
+            lambda: json.loads(self.internal("/readyz")[1])["state"]["settled"],
+            description="every worker to apply the shared state",
+        )
+
     def wait_for_routing_table(self, changes: int = 1) -> None:
         """Wait until the routing table reflects the given number of host changes."""
         time.sleep(TABLE_UPDATE_DELAY)

@@ -18,3 +18,4 @@ def wait_reason(gateways: list[Gateway], hostname: str, expected: str) -> None:
             lambda gateway=gateway: reason(gateway, hostname) == expected,  # type: ignore[misc]
             description=f"{hostname}: {expected or 'served'}",
         )
+        gateway.wait_until_settled()  # the response came from only one of its workers

@@ -271,7 +271,7 @@ def test_a_pin_in_place_interrupts_nothing_unlike_a_missed_move(
         try:
             put(federation.clusters["c2"], App(shop.id, owner="c2", owner_epoch=epoch))
             wait_until(lambda: shop.api("GET", "", at="c2")[1]["owner_epoch"] == epoch)
-            gateway.wait_for_routing_table()
+            gateway.wait_until_settled()
             shop.release.set()
             assert write.read_response("POST").status == status
             is_closed = websocket.readable(0.5)
