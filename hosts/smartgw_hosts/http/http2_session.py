@@ -590,7 +590,9 @@ Pairs = tuple[tuple[bytes, bytes], ...]
 _FLOOD_ERROR_CODES: Final = (ENHANCE_YOUR_CALM, INTERNAL_ERROR)
 """Error codes with which the library closes a connection flooded by empty frames or resets."""
 _GOAWAY_DELAY_SECONDS: Final = 0.5
-"""Delay between the two GOAWAY frames, to allow for requests in flight."""
+"""The least time between the two GOAWAY frames, to allow for requests in flight."""
+_GOAWAY_ACK_SECONDS: Final = 2.0
+"""How much longer to wait for a peer that has not shown that it has read the first GOAWAY."""
 _RESET_RATE, _RESET_BURST = 30, 900
 """Rate limit for stream resets. Servers treat a higher rate as an attack and close
 the connection.
@@ -631,7 +633,7 @@ class ResponseStream(ReceivingStream, Protocol):
 class Http2ServerSession[RequestT: RequestStream](Http2Session):
     """The server side of an HTTP/2 connection."""
 
-    __slots__ = ("_streams",)
+    __slots__ = ("_awaits_goaway_ack", "_streams")
 
     def __init__(
         self,
@@ -666,6 +668,7 @@ class Http2ServerSession[RequestT: RequestStream](Http2Session):
             any_resets=any_resets,
         )
         self._streams: dict[int, RequestT] = {}
+        self._awaits_goaway_ack = False
 
     @abstractmethod
     def _begin(self, number: int, headers: Pairs, done: bool) -> None:
@@ -728,6 +731,7 @@ class Http2ServerSession[RequestT: RequestStream](Http2Session):
                 self._count_window(PING_COST)
             elif kind is PingAcknowledged:
                 self.on_ping_ack()
+                self._refuse_streams()
             elif kind is SettingsReceived:
                 self._on_settings()
             elif kind is GoAwayReceived:
@@ -744,10 +748,19 @@ class Http2ServerSession[RequestT: RequestStream](Http2Session):
             self._draining = True
             self._h2.send_shutdown_notice()
             self.flush_soon()
-            self.loop.call_later(_GOAWAY_DELAY_SECONDS, self._refuse_streams)
+            self.loop.call_later(_GOAWAY_DELAY_SECONDS, self._confirm_goaway)
+
+    def _confirm_goaway(self) -> None:
+        """Send a PING. A peer that answers it has read the GOAWAY, and opens no more streams."""
+        if not self._closing:
+            self._awaits_goaway_ack = True
+            self._h2.ping()
+            self.flush_soon()
+            self.loop.call_later(_GOAWAY_ACK_SECONDS, self._refuse_streams)
 
     def _refuse_streams(self) -> None:
-        if not self._closing:
+        if self._awaits_goaway_ack and not self._closing:
+            self._awaits_goaway_ack = False
             self._h2.send_goaway()
             self.flush_soon()
 

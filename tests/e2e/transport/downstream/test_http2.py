@@ -419,6 +419,27 @@ def test_drain_closes_connections_gracefully(
         gateway.stop()
 
 
+def test_a_write_is_served_until_the_client_has_read_the_goaway(
+    cluster: Cluster, start_any_host: StartAnyHost
+) -> None:
+    """On a slow or lossy link, a client sends requests long after the gateway's first GOAWAY."""
+    gateway = cluster.gateway({"processes": {"shutdown_delay": 0.1, "drain_timeout": 10.0}})
+    host = start_any_host(gateway)
+    try:
+        with Http2Client(gateway, host.hostname) as client:
+            assert client.read_response(client.request("/")).status == 200
+            assert gateway.internal("/api/v3/drain", "POST", {"undo": False})[0] in (200, 202)
+            client.request("/")
+            # Leave the frames in the buffer, so that the gateway's PING is not answered.
+            ping_head = frame(6, 0, 0, bytes(8))[:9]
+            while ping_head not in client.connection.buffer:
+                assert client.connection.receive(), "closed without waiting for the client"
+            assert client.read_response(client.request("/", "POST", body=b"order")).status == 200
+            assert client.goaway is not None
+    finally:
+        gateway.stop()
+
+
 def test_frequent_window_updates_are_not_a_flood(gateway: Gateway, make_host: MakeHost) -> None:
     """A WINDOW_UPDATE or PING for every small event is not treated as a flood."""
     events = 3_000
