@@ -117,7 +117,7 @@ class BucketWriter:
         try:
             if await self._follower.allow_batches():
                 return
-            reason = "this requires nats-server 2.12 or later"
+            reason = "upgrade nats-server"
         except (NatsUnavailable, JetStreamError) as error:
             reason = (
                 f"set allow_atomic on the stream KV_{self._name}; the gateway failed to set it "
@@ -155,7 +155,7 @@ class BucketWriter:
                 delivery = await self._requests.request(subject, value, headers=headers)
                 if delivery.payload:  # the payload is empty on success
                     jetstream.parse_response(delivery.payload)
-                    raise StateUnavailable("batches need nats-server 2.12 or later")
+                    raise StateUnavailable("NATS does not accept batches; upgrade nats-server")
             elif not self._nats.publish(subject, value, headers=headers):
                 raise NatsUnavailable("no connection to NATS")
         return await self.send(key, value, headers, change, progress)

@@ -50,8 +50,9 @@ def call(method: str, *path: str, body: Any = None, create: bool = False, **quer
             with urlopen(Request(url, data, headers, method=method), timeout=45) as response:
                 return json.loads(response.read() or "null")
         except HTTPError as error:
-            if error.code < 500 and "Retry-After" not in error.headers:
-                raise Refused(error.code, json.load(error)["error"]["message"]) from None
+            with error:
+                if error.code < 500 and "Retry-After" not in error.headers:
+                    raise Refused(error.code, json.load(error)["error"]["message"]) from None
             time.sleep(int(error.headers.get("Retry-After", 2**attempt)))
         except OSError:
             time.sleep(2**attempt)

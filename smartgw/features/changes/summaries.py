@@ -150,7 +150,8 @@ def _describe_action(change: ReportedChange) -> str:
         subject = subject.partition(" ")[0]
         name = values.get("name") or (values.get("labels") or {}).get("name")
         subject = f"{name} ({subject})" if name else subject
-        subject += f" for app {name_some(change.apps)}" if change.apps else ""
+        if change.apps:
+            subject += f" for {'apps' if len(change.apps) > 1 else 'app'} {name_some(change.apps)}"
     noun = _NOUNS.get(noun, noun.replace("_", " "))
     return f"{_past(verb)} {noun} {subject}" if verb else f"{noun} {subject}"
 

@@ -30,3 +30,18 @@ def test_an_action_is_described(action, subject, values, expected):
         apps=("shop",),
     )
     assert summarize(change, {}) == expected
+
+
+def test_a_credential_names_all_of_its_apps():
+    change = ReportedChange(
+        gateway="gw-1",
+        cluster="east",
+        time=1.0,
+        request_id="r1",
+        author="anna",
+        action="key.create",
+        subject="k1",
+        after={},
+        apps=("blog", "shop"),
+    )
+    assert summarize(change, {}) == "Created API key k1 for apps blog, shop"
