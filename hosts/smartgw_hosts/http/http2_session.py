@@ -9,6 +9,7 @@ Both sides pass the received frames on to their streams.
 import asyncio
 from abc import abstractmethod
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from typing import Any, Final, Protocol, cast
 
 from smartgw_hosts.http import http2_library
@@ -593,6 +594,7 @@ _GOAWAY_DELAY_SECONDS: Final = 0.5
 """The least time between the two GOAWAY frames, to allow for requests in flight."""
 _GOAWAY_ACK_SECONDS: Final = 2.0
 """How much longer to wait for a peer that has not shown that it has read the first GOAWAY."""
+_GOAWAY_PING: Final = b"goodbye!"
 _RESET_RATE, _RESET_BURST = 30, 900
 """Rate limit for stream resets. Servers treat a higher rate as an attack and close
 the connection.
@@ -633,7 +635,7 @@ class ResponseStream(ReceivingStream, Protocol):
 class Http2ServerSession[RequestT: RequestStream](Http2Session):
     """The server side of an HTTP/2 connection."""
 
-    __slots__ = ("_awaits_goaway_ack", "_streams")
+    __slots__ = ("_refuses_streams", "_streams")
 
     def __init__(
         self,
@@ -668,7 +670,7 @@ class Http2ServerSession[RequestT: RequestStream](Http2Session):
             any_resets=any_resets,
         )
         self._streams: dict[int, RequestT] = {}
-        self._awaits_goaway_ack = False
+        self._refuses_streams = False
 
     @abstractmethod
     def _begin(self, number: int, headers: Pairs, done: bool) -> None:
@@ -730,8 +732,10 @@ class Http2ServerSession[RequestT: RequestStream](Http2Session):
             elif kind is PingReceived:
                 self._count_window(PING_COST)
             elif kind is PingAcknowledged:
-                self.on_ping_ack()
-                self._refuse_streams()
+                if event.opaque_data == _GOAWAY_PING:
+                    self._refuse_streams()
+                else:
+                    self.on_ping_ack()
             elif kind is SettingsReceived:
                 self._on_settings()
             elif kind is GoAwayReceived:
@@ -746,23 +750,26 @@ class Http2ServerSession[RequestT: RequestStream](Http2Session):
         """Send GOAWAY. The connection ends after the open streams (RFC 9113 6.8)."""
         if not self._draining and not self._closing:
             self._draining = True
-            self._h2.send_shutdown_notice()
-            self.flush_soon()
+            self._send_unless_ended(self._h2.send_shutdown_notice)
             self.loop.call_later(_GOAWAY_DELAY_SECONDS, self._confirm_goaway)
 
     def _confirm_goaway(self) -> None:
         """Send a PING. A peer that answers it has read the GOAWAY, and opens no more streams."""
         if not self._closing:
-            self._awaits_goaway_ack = True
-            self._h2.ping()
+            self._h2.ping(_GOAWAY_PING)
             self.flush_soon()
             self.loop.call_later(_GOAWAY_ACK_SECONDS, self._refuse_streams)
 
     def _refuse_streams(self) -> None:
-        if self._awaits_goaway_ack and not self._closing:
-            self._awaits_goaway_ack = False
-            self._h2.send_goaway()
-            self.flush_soon()
+        if not self._refuses_streams and not self._closing:
+            self._refuses_streams = True
+            self._send_unless_ended(self._h2.send_goaway)
+
+    def _send_unless_ended(self, send: Callable[[], None]) -> None:
+        # While an event is handled, a later frame of the same read may have ended the connection.
+        with suppress(http2_library.NGH2Error):
+            send()
+        self.flush_soon()
 
 
 class Http2ClientSession[ResponseT: ResponseStream](Http2Session):

@@ -419,25 +419,39 @@ def test_drain_closes_connections_gracefully(
         gateway.stop()
 
 
-def test_a_write_is_served_until_the_client_has_read_the_goaway(
-    cluster: Cluster, start_any_host: StartAnyHost
-) -> None:
-    """On a slow or lossy link, a client sends requests long after the gateway's first GOAWAY."""
+@contextlib.contextmanager
+def client_with_unread_goaway(cluster: Cluster, make_host: MakeHost) -> Iterator[Http2Client]:
+    """A client of a draining gateway, with a GOAWAY and then a PING in its receive buffer."""
     gateway = cluster.gateway({"processes": {"shutdown_delay": 0.1, "drain_timeout": 10.0}})
-    host = start_any_host(gateway)
+    host = make_host()
     try:
         with Http2Client(gateway, host.hostname) as client:
             assert client.read_response(client.request("/")).status == 200
             assert gateway.internal("/api/v3/drain", "POST", {"undo": False})[0] in (200, 202)
             client.request("/")
-            # Leave the frames in the buffer, so that the gateway's PING is not answered.
-            ping_head = frame(6, 0, 0, bytes(8))[:9]
-            while ping_head not in client.connection.buffer:
+            while frame(6, 0, 0, bytes(8))[:9] not in client.connection.buffer:
                 assert client.connection.receive(), "closed without waiting for the client"
-            assert client.read_response(client.request("/", "POST", body=b"order")).status == 200
-            assert client.goaway is not None
+            yield client
     finally:
         gateway.stop()
+
+
+def test_a_write_is_served_until_the_client_has_read_the_goaway(
+    cluster: Cluster, make_host: MakeHost
+) -> None:
+    """On a slow or lossy link, a client sends requests long after the gateway's first GOAWAY."""
+    with client_with_unread_goaway(cluster, make_host) as client:
+        assert client.read_response(client.request("/", "POST", body=b"order")).status == 200
+        assert client.goaway is not None
+
+
+def test_a_client_may_answer_the_last_ping_and_leave_in_one_packet(
+    cluster: Cluster, make_host: MakeHost
+) -> None:
+    with client_with_unread_goaway(cluster, make_host) as client:
+        client.connection.send(frame(6, 1, 0, b"goodbye!") + frame(7, 0, 0, bytes(8)))
+        client.receive_until(lambda: False)
+        assert client.connection.closed()
 
 
 def test_frequent_window_updates_are_not_a_flood(gateway: Gateway, make_host: MakeHost) -> None:
