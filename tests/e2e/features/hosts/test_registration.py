@@ -174,6 +174,7 @@ def test_a_verified_domain_is_deleted_and_restored_with_its_app(platform: Platfo
     claim = DomainClaim(domain, host.app, "a" * 32, ClaimState.ACTIVE, True, now, now)
     write_records(platform.cluster.nats.port, "smartgw", {domain_key(domain, host.app): claim})
     wait_until(lambda: platform.gateway.request(domain).status == 200)
+    platform.gateway.wait_until_settled()
     change = {
         "delete": [f"apps/{host.app}", f"domains/{host.app}/{domain}"],
         "rollout": {"strategy": "immediate"},

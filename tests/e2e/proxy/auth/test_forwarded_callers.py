@@ -68,6 +68,7 @@ def test_key_works_and_is_revoked_in_all_clusters(federation: Federation) -> Non
 
     for gateway in federation.gateways.values():
         wait_until(lambda gateway=gateway: status_and_reason(gateway)[0] == 200)  # type: ignore[misc]
+        gateway.wait_until_settled()
         assert gateway.request(hostname).status == 401
         response = gateway.request(hostname, "/", "GET", f"X-Api-Key: {key}")
         assert response.body == f'key;id="{key_id}"'.encode()

@@ -611,8 +611,9 @@ def test_workers_forward_and_receive(tmp_path: Path) -> None:
     with Federation(tmp_path, ("c1", "c2"), tls=("c2",), settings=workers) as federation:
         host = federation.host("c2", federation.app("c2"))
         gateway = federation.gateways["c1"]
-        # After this many responses, every worker on both sides knows about the other cluster.
         wait_until(lambda: all(gateway.request(host.hostname).status == 200 for _ in range(12)))
+        for each in federation.gateways.values():
+            each.wait_until_settled()
         forwards = federation.metric("c1", 'smartgw_peer_requests_sent_total{kind="affinity"}')
         accepted_tokens = federation.metric("c2", "smartgw_forward_tokens_accepted_total")
         clients = [gateway.downstream() for _ in range(16)]
