@@ -7,6 +7,7 @@ import json
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any, Final, NamedTuple
 
+from smartgw.base.wording import pluralize
 from smartgw.control.health.changes import ReportedChange
 from smartgw.control.tenants.records import TENANTS, Tenant
 from smartgw.features.apps.domain_keys import DOMAINS
@@ -166,9 +167,17 @@ def _join(records: RecordVersions, tenants: Collection[str] | None, *, is_past: 
     ]
     keys.sort(key=lambda key: DESCRIBED_KINDS.index(kind_of(key)))
     clauses = [clause for key in keys[:_MAX_RECORDS] for clause in _clauses(key, *records[key])]
-    if (more := len(keys) - _MAX_RECORDS) > 0:
-        clauses.append(Clause("change", f"{more:,} more record{'s' * (more > 1)}"))
+    if more := keys[_MAX_RECORDS:]:
+        verbs = {_record_verb(*records[key]) for key in more}
+        verb = verbs.pop() if len(verbs) == 1 else "change"
+        clauses.append(Clause(verb, pluralize(len(more), "more record")))
     return "; ".join(f"{_past(verb) if is_past else verb} {rest}" for verb, rest in clauses)
+
+
+def _record_verb(before: Record | None, after: Record | None) -> str:
+    if not is_live(after):
+        return "delete"
+    return "change" if is_live(before) else "create"
 
 
 def _is_owned(key: str, versions: Collection[Record | None], tenants: Collection[str]) -> bool:

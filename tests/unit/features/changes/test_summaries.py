@@ -3,7 +3,8 @@
 import pytest
 
 from smartgw.control.health.changes import ReportedChange
-from smartgw.features.changes.summaries import summarize
+from smartgw.features.apps.records import app_key, register
+from smartgw.features.changes.summaries import describe_effect, summarize
 
 
 @pytest.mark.parametrize(
@@ -45,3 +46,20 @@ def test_a_credential_names_all_of_its_apps():
         apps=("blog", "shop"),
     )
     assert summarize(change, {}) == "Created API key k1 for apps blog, shop"
+
+
+@pytest.mark.parametrize(
+    ("verbs", "ending"),
+    [
+        (["create"] * 4, "; create 1 more record"),
+        (["delete"] * 5, "; delete 2 more records"),
+        (["delete"] * 4 + ["create"], "; change 2 more records"),
+    ],
+)
+def test_the_records_that_are_left_out_keep_their_verb(verbs, ending):
+    apps = [register(app_id=f"app-{number}") for number in range(len(verbs))]
+    records = {
+        app_key(app.app_id): (None, app) if verb == "create" else (app, None)
+        for verb, app in zip(verbs, apps, strict=True)
+    }
+    assert describe_effect(records, None).endswith(ending)
