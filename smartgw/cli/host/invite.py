@@ -211,14 +211,15 @@ def _token(args: argparse.Namespace) -> int:
         program = command.rpartition(" host ")[0]
         command = f"{program} host {args.agent} --join {command.rpartition(' ')[2]}"
     # A container's labels can still attach a policy.
-    access = list(access_notes(api, args.apps)) if args.policy or not args.agent else []
+    described = args.apps if args.policy or not args.agent else ()
+    access = [" ".join(map(str.strip, access_notes(api, [app]))) for app in described]
     if args.policy and any("*" in app for app in args.apps):
         access.insert(0, f"Policy {args.policy} guards every app of the host.")
     notes = [
         _INSTRUCTIONS[args.agent],
         f"The line is shown only once, and is valid for cluster {result['cluster']} until "
         f"{result['expires']}.{_dns_hint(result, command)}",
-        " ".join(line.strip() for line in access),
+        *access,
     ]
     if result["internal_ports"] and not args.agent:
         notes[0] += (

@@ -231,6 +231,13 @@ def test_a_line_has_at_most_three_notes(machine: InstalledMachine, invitation: s
     assert 1 <= len(notes) <= 3
 
 
+def test_each_app_of_an_invitation_has_its_own_note(machine: InstalledMachine) -> None:
+    notes = machine.run("invite", "host", "--app", "blog", "--app", "wiki")[2].splitlines()
+    for app, note in zip(("blog", "wiki"), notes[-2:], strict=True):
+        assert note.startswith(f'App "{app}" is public.')
+        assert note.endswith(f"smartgw apps set {app} --policy user:NAME")
+
+
 def test_a_truncated_script_runs_nothing(machine: InstalledMachine) -> None:
     url = f"https://{machine.address}:{machine.ports.https}"
     script = install_script(script_digest(machine), [url])
