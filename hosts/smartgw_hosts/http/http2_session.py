@@ -686,12 +686,16 @@ class Http2ServerSession[RequestT: RequestStream](Http2Session):
         """Notify all streams that the connection is closing."""
         self._stop_watching()
         streams, self._streams = self._streams, {}
-        # Break the reference cycle, so that unsent data is freed without waiting for garbage
-        # collection.
-        self._blocked.clear()
+        self._blocked.clear()  # breaks a reference cycle
         for stream in streams.values():
             self._release_buffers(stream)
             stream.lost()
+        # Make the library drop its unsent data. No budget counts that any more, and a finished
+        # request that is still referenced would keep all of it alive.
+        with suppress(http2_library.NGH2Error):
+            self._h2.terminate_connection()
+        with suppress(http2_library.NGH2Error):
+            self._h2.data_to_send()
 
     def _handle_events(self, events: list[Any]) -> None:
         streams = self._streams
