@@ -418,6 +418,16 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
             # The streams can send nothing more, although flushing may take until the deadline.
             self._close_streams()
 
+    def leave_after_response(self) -> None:
+        """Ask the client to open a new connection, in the same write as the end of a response.
+
+        Clients based on h2, such as httpx, fail every request that is open when they read a GOAWAY.
+        So it must neither precede the response, nor arrive after the next request has been sent.
+        """
+        if not self._draining:
+            self.leave()
+            self._write_frames()
+
     def count_flood(self) -> None:
         """Count a connection that is closed because its client sent or held too much."""
         self.handler.counters.http2_floods += 1
@@ -697,6 +707,8 @@ class Http2Stream(TimedDownstream):
         on_closed, self._on_closed = self._on_closed, None
         if on_closed is not None:
             on_closed()
+        if self._connection.listener.retiring:
+            self._connection.leave_after_response()
 
     def when_flushed(self, callback: Callable[[], None]) -> None:
         """Call `callback` once the stream has closed, which means that its response was sent."""
@@ -751,9 +763,6 @@ class Http2Stream(TimedDownstream):
             self._h2.send_data(self.number, payload, end_stream=done)
             self._largest_chunk = len(payload)
         connection.flush_soon()
-        if connection.listener.retiring:
-            # The gateway is draining, so ask the client to open a new connection.
-            connection.leave()
         if done:
             self._finish(exchange)
         else:

@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import h2.settings
+import httpx
 import pytest
 
 from tests.support.apps.upstreams import Connection, Request, accept_websocket, per_request
@@ -24,6 +25,14 @@ from tests.support.hosts.tunnel_hosts import StartAnyHost
 @pytest.fixture(scope="module")
 def gateway(cluster: Cluster) -> Iterator[Gateway]:
     instance = cluster.gateway({"limits": {"header_bytes": 16_384}})
+    yield instance
+    instance.stop()
+
+
+@pytest.fixture
+def fresh_gateway(cluster: Cluster) -> Iterator[Gateway]:
+    """A gateway whose heap has no free space from earlier tests."""
+    instance = cluster.gateway()
     yield instance
     instance.stop()
 
@@ -419,6 +428,27 @@ def test_drain_closes_connections_gracefully(
         gateway.stop()
 
 
+def test_httpx_loses_no_request_to_a_draining_gateway(
+    cluster: Cluster, make_host: MakeHost
+) -> None:
+    gateway = cluster.gateway({"processes": {"shutdown_delay": 60.0}})
+
+    def behavior(connection: Connection, request: Request) -> None:
+        connection.reply(connection.read_body(request).body)
+
+    host = make_host(per_request(behavior))
+    url = "http://{}:{}/".format(*gateway.public)
+    try:
+        with httpx.Client(http1=False, http2=True, headers={"Host": host.hostname}) as client:
+            assert gateway.internal("/api/v3/drain", "POST", {"undo": False})[0] in (200, 202)
+            bodies = [b"x" * size for size in (0, 10, 10, 5_000, 40_000, 10)]
+            responses = [client.post(url, content=body) for body in bodies]
+        assert [response.content for response in responses] == bodies
+        assert [response.extensions["stream_id"] for response in responses[1:]] == [1] * 5
+    finally:
+        gateway.stop()
+
+
 @contextlib.contextmanager
 def client_with_unread_goaway(cluster: Cluster, make_host: MakeHost) -> Iterator[Http2Client]:
     """A client of a draining gateway, with a GOAWAY and then a PING in its receive buffer."""
@@ -630,9 +660,10 @@ def test_unread_responses_are_limited(
 
 
 def test_unread_responses_are_freed_when_connection_closes(
-    gateway: Gateway, make_host: MakeHost
+    fresh_gateway: Gateway, make_host: MakeHost
 ) -> None:
     """Unread responses are freed when the connection closes, without garbage collection."""
+    gateway = fresh_gateway
 
     def behavior(connection: Connection, request: Request) -> None:
         if request.raw_target == b"/":
