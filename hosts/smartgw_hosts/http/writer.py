@@ -131,6 +131,10 @@ class BufferedWriter:
             self._posted = data
             self._flush_queue.add(self)
 
+    def join_posts(self) -> None:
+        """Stop writing through, so that the posts of one iteration share a TLS record."""
+        self._buffered = False
+
     def flush(self) -> None:
         """Write the posted data, unless the connection has closed."""
         data = self._posted

@@ -388,9 +388,25 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
 
     def _flush(self) -> None:
         """Write the pending frames, and update the charge for what remains unsent."""
-        super()._flush()
+        if self.listener.retiring and not self._draining:
+            self._flush_with_goaway()
+        else:
+            super()._flush()
         if self._charged:
             self.account_buffered()
+
+    def _flush_with_goaway(self) -> None:
+        """Flush, and if that ends a response, ask the client to open a new connection.
+
+        Clients based on h2, such as httpx, fail every request that is open when they read a GOAWAY,
+        and they read only during requests. So it must arrive together with a response's last frame.
+        """
+        complete = [number for number, stream in self._streams.items() if stream.response_done]
+        self.transport.join_posts()
+        super()._flush()
+        if any(not self.queued_bytes(number) for number in complete):
+            self.leave()
+            self._write_frames()
 
     # ---- closing ----
 
@@ -417,16 +433,6 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
             self.transport.close()
             # The streams can send nothing more, although flushing may take until the deadline.
             self._close_streams()
-
-    def leave_after_response(self) -> None:
-        """Ask the client to open a new connection, in the same write as the end of a response.
-
-        Clients based on h2, such as httpx, fail every request that is open when they read a GOAWAY.
-        So it must neither precede the response, nor arrive after the next request has been sent.
-        """
-        if not self._draining:
-            self.leave()
-            self._write_frames()
 
     def count_flood(self) -> None:
         """Count a connection that is closed because its client sent or held too much."""
@@ -707,8 +713,6 @@ class Http2Stream(TimedDownstream):
         on_closed, self._on_closed = self._on_closed, None
         if on_closed is not None:
             on_closed()
-        if self._connection.listener.retiring:
-            self._connection.leave_after_response()
 
     def when_flushed(self, callback: Callable[[], None]) -> None:
         """Call `callback` once the stream has closed, which means that its response was sent."""

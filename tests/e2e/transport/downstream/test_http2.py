@@ -18,6 +18,7 @@ import pytest
 
 from tests.support.apps.upstreams import Connection, Request, accept_websocket, per_request
 from tests.support.clients.http2 import Http2Client
+from tests.support.clients.tls import client_context, https_settings
 from tests.support.gateways.gateway import BASE_DOMAIN, Cluster, Gateway, MakeHost, wait_until
 from tests.support.hosts.tunnel_hosts import StartAnyHost
 
@@ -428,23 +429,30 @@ def test_drain_closes_connections_gracefully(
         gateway.stop()
 
 
+@pytest.mark.parametrize("scheme", ["http", "https"])
 def test_httpx_loses_no_request_to_a_draining_gateway(
-    cluster: Cluster, make_host: MakeHost
+    cluster: Cluster, make_host: MakeHost, tmp_path: Path, scheme: str
 ) -> None:
-    gateway = cluster.gateway({"processes": {"shutdown_delay": 60.0}})
+    https_port, https = https_settings(tmp_path)
+    gateway = cluster.gateway({**https, "processes": {"shutdown_delay": 60.0}})
 
     def behavior(connection: Connection, request: Request) -> None:
         connection.reply(connection.read_body(request).body)
 
     host = make_host(per_request(behavior))
-    url = "http://{}:{}/".format(*gateway.public)
+    url = f"{scheme}://127.0.0.1:{https_port if scheme == 'https' else gateway.port}/"
+    bodies = [b"x" * size for size in (0, 10, 10, 5_000, 40_000, 10)]
+    client = httpx.Client(
+        http1=False, http2=True, verify=client_context(), headers={"Host": host.hostname}
+    )
     try:
-        with httpx.Client(http1=False, http2=True, headers={"Host": host.hostname}) as client:
+        with client:
             assert gateway.internal("/api/v3/drain", "POST", {"undo": False})[0] in (200, 202)
-            bodies = [b"x" * size for size in (0, 10, 10, 5_000, 40_000, 10)]
-            responses = [client.post(url, content=body) for body in bodies]
+            sni = {"sni_hostname": host.hostname}
+            responses = [client.post(url, content=body, extensions=sni) for body in bodies]
         assert [response.content for response in responses] == bodies
-        assert [response.extensions["stream_id"] for response in responses[1:]] == [1] * 5
+        # Each request has opened a new connection.
+        assert [response.extensions["stream_id"] for response in responses] == [1] * len(bodies)
     finally:
         gateway.stop()
 
