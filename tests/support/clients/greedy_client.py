@@ -367,6 +367,12 @@ class Flood:
 
     def push(self) -> None:
         """Send the payload until no socket accepts more, or the time is up."""
+        # Python leaves a failed write in OpenSSL's error queue, which belongs to the thread. That
+        # thread's next read on any other TLS connection would then report a reset too.
+        with ThreadPoolExecutor(1) as pool:
+            pool.submit(self._push).result()
+
+    def _push(self) -> None:
         sockets = {connection.socket.fileno(): connection.socket for connection in self.admitted}
         unsent = dict.fromkeys(sockets, memoryview(self._payload.data))
         poll = select.poll()
