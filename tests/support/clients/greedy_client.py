@@ -241,11 +241,14 @@ class GreedyClient:
             return [(self._open(head + body), 0) for _ in range(count)]
         requests = []
         for first in range(0, count, per_connection):
-            client = self._open_http2()
-            for _ in range(min(per_connection, count - first)):
-                stream = client.request(path, method, *headers, body=body or None, end=not headers)
-                requests.append((client.connection.socket, stream))
-            client.connection.socket.setblocking(False)
+            with contextlib.suppress(ConnectionError):  # The gateway may cut a greedy client off.
+                client = self._open_http2()
+                for _ in range(min(per_connection, count - first)):
+                    stream = client.request(
+                        path, method, *headers, body=body or None, end=not headers
+                    )
+                    requests.append((client.connection.socket, stream))
+                client.connection.socket.setblocking(False)
         return requests
 
     def _open(self, data: bytes) -> socket.socket:
