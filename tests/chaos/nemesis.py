@@ -21,7 +21,7 @@ from smartgw.features.gateways.records import Ports
 from smartgw_hosts.joining.token import JoinToken
 from tests.chaos.app import HALF_BROKEN
 from tests.chaos.history import Event
-from tests.chaos.installation import Installation, find_processes, retry
+from tests.chaos.installation import Installation, find_processes, retry, signal_all
 from tests.chaos.schedule import Step
 from tests.chaos.topology import (
     BASE_DOMAIN,
@@ -252,12 +252,16 @@ class Nemesis:
     def _freeze(self, step: Step, role: str) -> None:
         """Stop a process. The fault ends early if the machine replaces that process."""
         pid = self._installation.send_signal(step.machine, role, signal.SIGSTOP)
+        pids = [pid]
+        if role == "gateway":  # During a handover, an older process still does the work.
+            processes = find_processes(self._installation[step.machine])
+            pids += [other for its_role, other in processes if its_role == role]
+            signal_all(pids, signal.SIGSTOP)
         deadline = time.monotonic() + step.duration
         process = Path(f"/proc/{pid}")
         while (time.monotonic() < deadline or self._forcing.locked()) and process.exists():
             time.sleep(0.2)
-        with contextlib.suppress(ProcessLookupError):
-            os.kill(pid, signal.SIGCONT)
+        signal_all(pids, signal.SIGCONT)
         if role == "host":
             self._installation[step.machine].resume_jobs()
 
