@@ -121,8 +121,8 @@ class CertificatesFeature(Feature):
             stored = self.service.view.coverage(hostname)
             if self.service.scheduler.is_planning:
                 stored = replace(stored, managed=True)
-        # A replaced process may lack the newest key, and loading would log that as an error.
-        if stored.key_error and self.context.is_replaced:
+        # The next process may store records with a newer key, and loading one would log an error.
+        if self.context.is_replaced:
             return stored
         chosen = self._served.find(hostname)
         if chosen is None:

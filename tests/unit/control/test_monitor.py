@@ -48,11 +48,15 @@ async def test_a_replaced_process_runs_its_checks_but_logs_no_problems(
 
 
 @pytest.mark.parametrize("role", ["serving", "replaced"])
-def test_a_replaced_process_does_not_load_a_certificate_whose_key_it_lacks(role: str) -> None:
+@pytest.mark.parametrize(
+    "stored", [UNREADABLE, Coverage(not_after=2e9)], ids=["new key", "old key"]
+)
+def test_a_replaced_process_loads_no_certificate_for_a_status(role: str, stored: Coverage) -> None:
+    """The record file follows the next process, even while this one remembers the old key."""
     context = process(role)
     find_any = Mock(return_value=None)
     context.data_plane.local.listeners.certificates = Mock(find_any=find_any)
     feature = CertificatesFeature(cast(Mock, context), Mock())
-    feature.service = Mock(view=Mock(coverage=lambda _: UNREADABLE))
+    feature.service = Mock(view=Mock(coverage=lambda _: stored))
     feature.coverage("api.example.com")
     assert find_any.called == (role != "replaced")
