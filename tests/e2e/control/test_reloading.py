@@ -79,7 +79,8 @@ def test_sighup_reloads_configuration(
             )
             os.rename(log, tmp_path / "access.log.1")
             send_sighup(gateway, "these settings take effect only after a restart: listen.internal")
-            wait_until(trusts_forwarded_for)
+            # The workers take turns to accept connections.
+            wait_until(lambda: all(trusts_forwarded_for() for _ in range(4 * workers)))
             wait_until(lambda: gateway.request(f"{host.app}.other.test").status == 200)
             assert gateway.request(host.hostname, "/" + "x" * 200).status == 414
             assert status(gateway)["gateway"]["base_domains"][1] == "other.test"

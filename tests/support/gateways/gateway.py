@@ -292,7 +292,8 @@ class Gateway(Server):
 
     def _write_config(self, settings: Config) -> None:
         values = flatten(settings)
-        if (values.get("processes.workers") or 1) > 1 and not values.get("redis.servers"):
+        self.has_workers = (values.get("processes.workers") or 1) > 1
+        if self.has_workers and not values.get("redis.servers"):
             settings = merge(settings, {"redis": {"servers": [self.cluster.start_valkey().url]}})
         self.config.write_text(render(settings))
 
@@ -403,6 +404,18 @@ class Gateway(Server):
             lambda: json.loads(self.internal("/readyz")[1])["state"]["settled"],
             description="every worker to apply the shared state",
         )
+
+    def has_tunnels_from(self, host_id: str) -> bool:
+        """Return whether a host is healthy and has reached every worker.
+
+        One tunnel makes it healthy, and a gateway that has begun to stop accepts no more.
+        """
+        record = self.host_record(host_id)
+        if record.get("state") != "healthy":
+            return False
+        workers = json.loads(self.internal("/api/v3/status")[1]).get("workers") or ()
+        reached = {tunnel["replica"] for tunnel in record["tunnels"]}
+        return reached >= {worker["replica_id"] for worker in workers if worker["serving"]}
 
     def wait_for_routing_table(self, changes: int = 1) -> None:
         """Wait until the routing table reflects the given number of host changes."""
@@ -757,6 +770,9 @@ def _write(gateways: Sequence[Gateway], method: str, path: str, body: object = N
     wait_until(is_stored, description=f"{method} {path}")
     written = gateways[0].revision() or 0
     wait_until(is_applied, description=f"every gateway to apply {method} {path}")
+    for gateway in gateways:
+        if gateway.has_workers and gateway.revision() is not None:
+            gateway.wait_until_settled()
 
 
 def _describe_host(gateway: Gateway, host: Host) -> str:

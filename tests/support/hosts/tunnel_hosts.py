@@ -12,6 +12,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -98,7 +99,7 @@ class TunnelHostProcess(Server):
         if "a gateway has accepted this host's tunnel" not in self.log():
             return False
         gateways = self.cluster.gateways
-        if any(gateway.state(self.host_id) != "healthy" for gateway in gateways):
+        if not all(gateway.has_tunnels_from(self.host_id) for gateway in gateways):
             return False
         for gateway in gateways:
             gateway.wait_for_routing_table()
@@ -208,7 +209,7 @@ def invited_host(
     )
     host.token_id = token.token_id
     try:
-        wait_until(lambda: gateway.state(host_id) == "healthy", description=gateway.log)
+        wait_until(lambda: gateway.has_tunnels_from(host_id), description=gateway.log)
     except BaseException:
         host.stop()
         raise
@@ -241,7 +242,7 @@ def tunneled_host(
     host = TunneledHost(cluster, app or cluster.new_app(), name, script, urls, **options)
     try:
         for gateway in gateways:
-            wait_until(lambda gateway=gateway: gateway.state(name) == "healthy")  # type: ignore[misc]
+            wait_until(partial(gateway.has_tunnels_from, name))
             gateway.wait_for_routing_table()
         yield host
     finally:
