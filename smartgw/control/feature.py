@@ -146,8 +146,12 @@ class Feature:
         """Return JSON fields for the next process, which finds them in `IncomingHandover.state`."""
         return {}
 
+    def handover_request(self) -> Mapping[str, Any]:
+        """In the new process: return JSON fields for the previous process's `handover_sync`."""
+        return {}
+
     def handover_sync(self, request: Mapping[str, Any]) -> Mapping[str, Any]:
-        """Receive the next process's `IncomingHandover.sync`, and return the reply's fields."""
+        """Return fields that update `handover_state`, just before the next process takes over."""
         return {}
 
     def expect_handover(self) -> None:

@@ -2,7 +2,7 @@
 
 The old and new processes communicate over a Unix socket. The old process sends its sockets, its
 rate limit table, its host ids and the state of its features. Once started, the new process may send
-`read` to ask about records that it cannot read and `sync` to exchange current state, and sends
+`read` to ask about records that it cannot read. It sends `sync` to exchange current state, and
 `take` when it is serving. The old process then closes its listening sockets, releases its files,
 sends `done` and drains. Both processes must run as the same user (SO_PEERCRED).
 """
@@ -243,7 +243,7 @@ class IncomingHandover:
                 await asyncio.get_running_loop().sock_sendall(self._socket, _SYNC + request)
                 self.state.update(await _receive(self._socket))
         except (OSError, ValueError, LookupError, TypeError) as error:
-            _log.warning("handover: the old process did not list its tunnel hosts: %r", error)
+            _log.warning("handover: the old process did not send its current state: %r", error)
 
     async def take(self) -> None:
         """Notify the old process that this process is serving.
@@ -352,6 +352,7 @@ class HandoverHooks(Protocol):
 
     async def unreadable_records(self, keys: Iterable[str]) -> Mapping[str, str]: ...
     def handover_state(self) -> Mapping[str, Any]: ...
+    def handover_request(self) -> Mapping[str, Any]: ...
     def handover_sync(self, request: Mapping[str, Any]) -> Mapping[str, Any]: ...
     def expect_handover(self) -> None: ...
     async def accept_handover(self, incoming: IncomingHandover) -> None: ...
@@ -397,6 +398,7 @@ class Handover:
             await self._wait_until_ready()
         await self._wait_for_state(incoming.state["revision"])
         await self._check_readable(incoming)
+        await self._sync(incoming)
         for feature in self._features:
             await feature.accept_handover(incoming)
         context.data_plane.local.proxy.limits.selector.accept_handover()
@@ -404,6 +406,13 @@ class Handover:
         await self._api_listeners.open_internal(context.listeners.internal.socket)
         await incoming.take()
         context.heartbeat.start_reporting()
+
+    async def _sync(self, incoming: IncomingHandover) -> None:
+        request: dict[str, Any] = {}
+        for feature in self._features:
+            request.update(feature.handover_request())
+        await incoming.sync(request)
+        self._context.heartbeat.inherit(incoming.state)
 
     async def _wait_until_ready(self) -> None:
         readiness = self._context.readiness
@@ -490,8 +499,12 @@ class Handover:
         return {key: describe_key(key) for key in keys if key not in unreadable}
 
     def sync(self, request: Mapping[str, Any]) -> Mapping[str, Any]:
-        """Return the features' reply to the next process's `IncomingHandover.sync`."""
-        reply: dict[str, Any] = {}
+        """Return the reply to the next process's `IncomingHandover.sync`.
+
+        The other gateways' reports are not in `state`, because the next process is not on NATS by
+        then. It would miss a gateway's graceful shutdown, and report that gateway as silent.
+        """
+        reply = dict(self._context.heartbeat.handover_state())
         for feature in self._features:
             reply.update(feature.handover_sync(request))
         return reply

@@ -1,5 +1,6 @@
 """Sends this gateway's report to all other gateways, and receives theirs."""
 
+import logging
 import math
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -39,6 +40,8 @@ _TICK_JITTER_SECONDS: Final = 0.5
 """A tick that comes slightly before a report is due sends it, or the report would seem late."""
 _MAX_ECHO_GAP_SECONDS: Final = 2 * HEARTBEAT_SECONDS
 """If none of this gateway's own reports comes back for this long, NATS was interrupted."""
+
+_log = logging.getLogger(__name__)
 
 
 class Heartbeat:
@@ -99,6 +102,7 @@ class Heartbeat:
         self._due = self._reported_at = 0.0
         self._successor_ready_at = -math.inf
         self._listening: Listening | None = None
+        self._connected_at = -math.inf
         changes.publish = self._publish_change
 
     async def start(self) -> None:
@@ -212,8 +216,7 @@ class Heartbeat:
 
     def presence(self) -> list[Presence]:
         """Return the other gateways that share this state, and when each last reported."""
-        listening = 0.0 if self.nats is None else self.nats.reconnected_at or 0.0
-        gateways = self.reports.presence(time.monotonic(), listening)
+        gateways = self.reports.presence(time.monotonic(), self._connected_at)
         return [entry for entry in gateways if self.shares_state(entry.report)]
 
     def shares_state(self, report: GatewayReport) -> bool:
@@ -229,10 +232,32 @@ class Heartbeat:
         ongoing = self._errors.increase(nats.counters["errors"], now) or not nats.connected
         if ongoing and "permissions violation" in nats.last_error:
             yield Finding(REPORTS_DENIED, {"why": nats.last_error})
-        listening = (nats.reconnected_at or 0.0) if nats.connected else now
+        listening = self._connected_at if nats.connected else now
         yield from self.reports.silent(now, listening, self._settings.cluster)
         if nats.connected:
             yield from self.reports.outdated(now)
+
+    # ---- handover ----
+
+    def handover_state(self) -> Mapping[str, Any]:
+        """Return what this process knows of the other gateways, for the next one's `inherit`."""
+        now = time.monotonic()
+        return {
+            "reports": list(self.reports.export(now)),
+            "connected_seconds": now - self._connected_at if self.connected else 0.0,
+        }
+
+    def inherit(self, state: Mapping[str, Any]) -> None:
+        """Adopt the previous process's reports, because a silent gateway sends no new one."""
+        now = time.monotonic()
+        try:
+            self.reports.adopt(state.get("reports", ()), now, self._revision())
+        except ValueError as error:
+            _log.warning("handover: cannot read the reports of the other gateways: %s", error)
+        if self.connected:
+            # Between them, the two processes have been listening without a gap.
+            since = now - state.get("connected_seconds", 0.0)
+            self._connected_at = min(self._connected_at, since)
 
     # ---- sending ----
 
@@ -293,6 +318,7 @@ class Heartbeat:
     def _on_nats_state(self, connected: bool) -> None:
         self._listening = None
         if connected:
+            self._connected_at = time.monotonic()
             self.report_now()
 
     def _send(self, report: GatewayReport) -> None:

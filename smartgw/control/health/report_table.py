@@ -2,9 +2,9 @@
 
 import math
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from smartgw.control.health.heartbeat import (
     FORGET_SECONDS,
@@ -16,11 +16,15 @@ from smartgw.control.health.heartbeat import (
     REPLICA_TTL_SECONDS,
     SILENT_SECONDS,
     GatewayReport,
+    ReportModel,
     gateway_subject,
 )
 from smartgw.control.health.problems import GATEWAY_NOT_REPORTING
 from smartgw.state.problems import CHANGE_NOT_APPLIED
 from smartgw.telemetry.problem import Finding, Subject
+
+_MAX_EXPORT_BYTES: Final = 4 << 20
+"""The reports' share of a handover message."""
 
 
 @dataclass(slots=True)
@@ -53,6 +57,14 @@ class Presence:
     report: GatewayReport
     seconds: float
     silent: bool
+
+
+class _ExportedReport(ReportModel):
+    """A gateway's last report and its age, as passed to the next process in a handover."""
+
+    report: GatewayReport
+    seconds: float
+    is_overdue: bool = False
 
 
 class Listening(NamedTuple):
@@ -107,6 +119,48 @@ class ReportTable:
         """Remove every trace of a gateway, whether it is running, silent or stopped."""
         self._reports.pop((report.cluster, report.gateway), None)
         self._stopped.pop((report.cluster, report.gateway), None)
+
+    def export(self, now: float) -> Iterator[str]:
+        """Yield the reports as JSON, for the next process's `adopt`.
+
+        Those of running gateways come oldest first, because a gateway that is cut from a long list
+        must be one that reports again.
+        """
+        running = (
+            _ExportedReport(
+                report=entry.report, seconds=now - entry.at, is_overdue=entry.is_overdue
+            )
+            for entry in sorted(self._reports.values(), key=lambda entry: entry.at)
+        )
+        stopped = (
+            _ExportedReport(report=report, seconds=now - at)
+            for report, at in self._stopped.values()
+            if now - at < FORGET_SECONDS
+        )
+        size = 0
+        for exported in (*running, *stopped):
+            text = exported.model_dump_json()
+            size += len(text.encode())
+            if size > _MAX_EXPORT_BYTES:
+                return
+            yield text
+
+    def adopt(self, exported: Iterable[str], now: float, revision: int) -> None:
+        """Add the previous process's reports, except where this one has heard from the gateway.
+
+        Raises ValueError.
+        """
+        for entry in map(_ExportedReport.model_validate_json, exported):
+            key = entry.report.cluster, entry.report.gateway
+            if key in self._reports or key in self._stopped:
+                continue
+            at = now - entry.seconds
+            if entry.report.leaving:
+                self._stopped[key] = entry.report, at
+            elif self._has_room(entry.report):
+                self._reports[key] = _ReceivedReport(
+                    entry.report, at, revision, now, is_overdue=entry.is_overdue
+                )
 
     def _has_room(self, report: GatewayReport) -> bool:
         remote = sum(bool(entry.report.tenants) for entry in self._reports.values())

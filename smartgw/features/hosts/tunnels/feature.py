@@ -93,6 +93,10 @@ class TunnelsFeature(Feature):
         self._successors = ()
         return self.service.handover.state()
 
+    def handover_request(self) -> Mapping[str, Any]:
+        replicas = own_replicas(self.context)
+        return {"replicas": [[replica.replica_id, replica.url] for replica in replicas]}
+
     def handover_sync(self, request: Mapping[str, Any]) -> Mapping[str, Any]:
         """Remember the processes of the next generation, and return the current tunnel hosts."""
         self._successors = [TunnelReplica(str(name), str(url)) for name, url in request["replicas"]]
@@ -107,13 +111,6 @@ class TunnelsFeature(Feature):
 
     async def accept_handover(self, incoming: IncomingHandover) -> None:
         """Make every process hold requests for the tunneled hosts that are about to reconnect."""
-        await incoming.sync(
-            {
-                "replicas": [
-                    [replica.replica_id, replica.url] for replica in own_replicas(self.context)
-                ]
-            }
-        )
         self.service.expect(incoming.state)
         if not (incoming.state.get("dialled") or incoming.state.get("agents")):
             return

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import json
 import signal
 import socket
 import sys
@@ -17,7 +18,7 @@ from typing import Any
 
 import pytest
 
-from smartgw.control.health.heartbeat import GatewayReport, decode, subject_of
+from smartgw.control.health.heartbeat import MISSING_SECONDS, GatewayReport, decode, subject_of
 from smartgw.routing.tunnels import RECONNECT_SECONDS
 from smartgw_hosts.tunnel.dial import GatewayDialer
 from tests.support.apps.upstreams import Connection, Request, Upstream, per_request, serve
@@ -25,11 +26,13 @@ from tests.support.clients.raw_http import Downstream
 from tests.support.gateways.crashing_gateway import NEW_STEPS, OLD_STEPS
 from tests.support.gateways.gateway import BASE_DOMAIN, Cluster, Gateway, Sidecar, wait_until
 from tests.support.gateways.generations import (
+    FAST_SHUTDOWN,
     Successor,
     clean_up_gateways,
     exit_code,
     gateway_with_handover,
     signal_and_wait,
+    status,
 )
 from tests.support.gateways.rollout_gateways import call
 from tests.support.hosts.tunnel_hosts import StartAnyHost, TunnelHostProcess, tunneled_host
@@ -310,6 +313,46 @@ def test_a_handover_raises_no_alarm_and_one_generation_reports(
     assert replicas == sorted(replicas, key=lambda item: item == replicas[-1])
     for alarm in ("disk_full", "another process"):
         assert alarm not in after.log()
+
+
+def test_a_handover_remembers_which_gateways_hang_and_which_have_stopped(
+    generations: list[Gateway],
+) -> None:
+    def silent(gateway: Gateway) -> set[str]:
+        problems = json.loads(gateway.internal("/api/v3/problems")[1])["problems"]
+        current = (problem for problem in problems if problem["resolved_at"] is None)
+        return {
+            each["subject"]["name"] for each in current if each["id"] == "gateway_not_reporting"
+        }
+
+    def states(gateway: Gateway) -> dict[str, str]:
+        listed = json.loads(gateway.internal("/api/v3/gateways")[1])["gateways"]
+        return {each["gateway"]: each["state"] for each in listed}
+
+    with Nats(jetstream=True) as nats, contextlib.ExitStack() as stack:
+        cluster = Cluster(nats=nats)
+        stack.callback(cluster.stop)
+        generations += [gateway_with_handover(cluster, FAST_SHUTDOWN) for _ in range(3)]
+        first, hanging, stopped = generations
+        hanging_id, stopped_id = (status(each)["gateway"]["id"] for each in (hanging, stopped))
+        wait_until(lambda: {hanging_id, stopped_id} <= states(first).keys())
+        hanging.freeze()
+        stack.callback(hanging.thaw)
+        assert signal_and_wait(stopped) == 0
+
+        generations.append(second := Successor(first))
+        second.start()
+        assert exit_code(first) == 0
+        expected = {f"{cluster.cluster_id}/{hanging_id}"}
+        wait_until(lambda: silent(second) == expected, MISSING_SECONDS + WAIT_TIMEOUT)
+
+        generations.append(third := Successor(second))
+        third.start()
+        assert exit_code(second) == 0
+        assert (states(third)[hanging_id], states(third)[stopped_id]) == ("silent", "stopped")
+        wait_until(lambda: silent(third) == expected)
+        hanging.thaw()
+        wait_until(lambda: not silent(third))
 
 
 @contextlib.contextmanager
