@@ -7,6 +7,21 @@ from smartgw.features.apps.records import app_key, register
 from smartgw.features.changes.summaries import describe_effect, summarize
 
 
+def summary(action, subject, values, *apps):
+    change = ReportedChange(
+        gateway="gw-1",
+        cluster="east",
+        time=1.0,
+        request_id="r1",
+        author="anna",
+        action=action,
+        subject=subject,
+        after=values,
+        apps=apps,
+    )
+    return summarize(change, {})
+
+
 @pytest.mark.parametrize(
     ("action", "subject", "values", "expected"),
     [
@@ -19,33 +34,13 @@ from smartgw.features.changes.summaries import describe_effect, summarize
     ],
 )
 def test_an_action_is_described(action, subject, values, expected):
-    change = ReportedChange(
-        gateway="gw-1",
-        cluster="east",
-        time=1.0,
-        request_id="r1",
-        author="anna",
-        action=action,
-        subject=subject,
-        after=values,
-        apps=("shop",),
-    )
-    assert summarize(change, {}) == expected
+    assert summary(action, subject, values, "shop") == expected
 
 
 def test_a_credential_names_all_of_its_apps():
-    change = ReportedChange(
-        gateway="gw-1",
-        cluster="east",
-        time=1.0,
-        request_id="r1",
-        author="anna",
-        action="key.create",
-        subject="k1",
-        after={},
-        apps=("blog", "shop"),
+    assert (
+        summary("key.create", "k1", {}, "blog", "shop") == "Created API key k1 for apps blog, shop"
     )
-    assert summarize(change, {}) == "Created API key k1 for apps blog, shop"
 
 
 @pytest.mark.parametrize(
