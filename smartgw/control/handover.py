@@ -501,8 +501,8 @@ class Handover:
     def sync(self, request: Mapping[str, Any]) -> Mapping[str, Any]:
         """Return the reply to the next process's `IncomingHandover.sync`.
 
-        The other gateways' reports are not in `state`, because the next process is not on NATS by
-        then. It would miss a gateway's graceful shutdown, and report that gateway as silent.
+        The other gateways' reports are not in `state`, which the next process receives before it
+        connects to NATS. It would miss a graceful shutdown in between, and report silence.
         """
         reply = dict(self._context.heartbeat.handover_state())
         for feature in self._features:

@@ -245,19 +245,23 @@ class Heartbeat:
         return {
             "reports": list(self.reports.export(now)),
             "connected_seconds": now - self._connected_at if self.connected else 0.0,
+            "listening": self.listening(now) is not None,
         }
 
     def inherit(self, state: Mapping[str, Any]) -> None:
         """Adopt the previous process's reports, because a silent gateway sends no new one."""
         now = time.monotonic()
-        try:
-            self.reports.adopt(state.get("reports", ()), now, self._revision())
-        except ValueError as error:
-            _log.warning("handover: cannot read the reports of the other gateways: %s", error)
+        for exported in state.get("reports", ()):
+            try:
+                self.reports.adopt(exported, now, self._revision(), own_name=self.name)
+            except ValueError:
+                _log.warning("handover: skipped an unreadable report of another gateway")
         if self.connected:
             # Between them, the two processes have been listening without a gap.
             since = now - state.get("connected_seconds", 0.0)
             self._connected_at = min(self._connected_at, since)
+            if state.get("listening"):
+                self._note_echo(now)
 
     # ---- sending ----
 
@@ -344,12 +348,9 @@ class Heartbeat:
     def _receive(self, subject: str, payload: bytes) -> None:
         if subject == self._subject:
             now = time.monotonic()
-            period = self.listening(now)
-            self._listening = Listening(since=now if period is None else period.since, until=now)
+            self._note_echo(now)
             if not self.reporting:
-                successor = decode(payload, subject, self._keys_of(self._settings.cluster))
-                if successor is not None:
-                    self._successor_ready_at = now if successor.is_ready else -math.inf
+                self._receive_from_serving_process(payload, now)
             return
         if self.queries.receive(subject, payload):
             return
@@ -365,6 +366,20 @@ class Heartbeat:
             self._notify(report)
         elif (change := change_messages.decode(payload, subject, keys)) is not None:
             self._changes.record_remote(change, len(payload))
+
+    def _note_echo(self, now: float) -> None:
+        period = self.listening(now)
+        self._listening = Listening(since=now if period is None else period.since, until=now)
+
+    def _receive_from_serving_process(self, payload: bytes, now: float) -> None:
+        """Handle what the other process of a handover sends: its own report, or a relayed one."""
+        report = decode(payload, self._subject, self._keys_of(self._settings.cluster))
+        if report is None:
+            return
+        if report.tenants:
+            self.reports.record(report, now, self._revision())
+        else:
+            self._successor_ready_at = now if report.is_ready else -math.inf
 
     def _keys_of(self, cluster: str) -> Sequence[PublicKey]:
         if cluster != self._settings.cluster:

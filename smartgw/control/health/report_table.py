@@ -2,7 +2,7 @@
 
 import math
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
@@ -145,22 +145,26 @@ class ReportTable:
                 return
             yield text
 
-    def adopt(self, exported: Iterable[str], now: float, revision: int) -> None:
-        """Add the previous process's reports, except where this one has heard from the gateway.
+    def adopt(self, exported: str, now: float, revision: int, *, own_name: str) -> None:
+        """Add a report of the previous process, unless this one has heard from that gateway.
 
-        Raises ValueError.
+        Args:
+            own_name: This gateway's name, under which an earlier process may have reported.
+
+        Raises:
+            ValueError: The report cannot be read.
         """
-        for entry in map(_ExportedReport.model_validate_json, exported):
-            key = entry.report.cluster, entry.report.gateway
-            if key in self._reports or key in self._stopped:
-                continue
-            at = now - entry.seconds
-            if entry.report.leaving:
-                self._stopped[key] = entry.report, at
-            elif self._has_room(entry.report):
-                self._reports[key] = _ReceivedReport(
-                    entry.report, at, revision, now, is_overdue=entry.is_overdue
-                )
+        entry = _ExportedReport.model_validate_json(exported)
+        report, at = entry.report, now - entry.seconds
+        key = report.cluster, report.gateway
+        if report.name == own_name or key in self._reports or key in self._stopped:
+            return
+        if report.leaving:
+            self._stopped[key] = report, at
+        elif self._has_room(report):
+            self._reports[key] = _ReceivedReport(
+                report, at, revision, now, is_overdue=entry.is_overdue
+            )
 
     def _has_room(self, report: GatewayReport) -> bool:
         remote = sum(bool(entry.report.tenants) for entry in self._reports.values())

@@ -36,6 +36,7 @@ class Successor(Gateway):
         self.port = predecessor.port
         self.internal_port = predecessor.internal_port
         self.config = predecessor.config
+        self.has_workers = predecessor.has_workers
 
     def ready(self) -> bool:
         return "took over" in self.log() and super().ready()

@@ -201,13 +201,18 @@ def test_silent_gateway_is_reported() -> None:
     assert [current for _, current in registry.last(SILENT_SECONDS)] == [False]
 
 
+def adopt(table, exported, now):
+    for entry in exported:
+        table.adopt(entry, now, 7, own_name="east/own")
+
+
 def test_the_next_process_adopts_reports_with_their_age() -> None:
     old, new = ReportTable(), ReportTable()
     old.record(report(nats_problem(1.0), gateway="hangs"), 0.0)
     old.record(report(gateway="stopped", leaving=True), 1.0)
     old.record(report(gateway="late"), 10.0)
     assert [each.facts["gateway"] for each in old.silent(20.0, 0.0)] == ["hangs"]
-    new.adopt(old.export(20.0), 1020.0, 7)
+    adopt(new, old.export(20.0), 1020.0)
     assert list(new.presence(1020.0, 0.0)) == list(old.presence(20.0, 0.0))
     # A reconnect to NATS excuses only the gateway that had not been reported.
     assert [each.facts["gateway"] for each in new.silent(1030.0, 1029.0)] == ["hangs"]
@@ -219,7 +224,7 @@ def test_a_process_prefers_what_it_has_heard_itself(has_stopped: bool) -> None:
     old, new = ReportTable(), ReportTable()
     old.record(report(leaving=not has_stopped), 0.0)
     new.record(report(leaving=has_stopped), 19.0)
-    new.adopt(old.export(20.0), 20.0, 7)
+    adopt(new, old.export(20.0), 20.0)
     (presence,) = new.presence(20.0, 0.0)
     assert (presence.report.leaving, presence.seconds) == (has_stopped, 1.0)
 
@@ -232,7 +237,7 @@ def test_a_long_list_of_reports_is_cut_at_the_gateways_that_report_again() -> No
     old.record(report(gateway="hangs"), 0.0)
     exported = list(old.export(20.0))
     assert 1 < len(exported) < 200
-    new.adopt(exported, 20.0, 7)
+    adopt(new, exported, 20.0)
     assert [each.facts["gateway"] for each in new.silent(20.0, 0.0)] == ["hangs"]
 
 
