@@ -376,12 +376,12 @@ class ProblemsApi(Endpoints, tag="gateway"):
         scope=OperationScope.TENANTS,
     )
     async def list_problems(self, call: ApiRequest) -> Reply:
-        """List current problems.
+        """List current and recent problems.
 
         Returns the problems of all gateways that share the state, each with its cause, impact and
         suggested fix. The effects of a problem, such as the apps of a lost cluster, name it in
-        `grouped_under`. A tenant sees only the problems of its own apps and domains, and no gateway
-        names.
+        `grouped_under`. A problem that has ended stays listed for 10 minutes, with `resolved_at`
+        set. A tenant sees only the problems of its own apps and domains, and no gateway names.
         """
         call.require_permission()
         gateway = self._gateway
