@@ -65,7 +65,8 @@ def _warnings(row: Gateway) -> Iterator[str]:
     if config["status"] == "silent":
         yield f"{name} has not reported for {duration(row['last_seen_seconds'] or 0)}"
     elif config["status"] == "pending":
-        yield f"{name} has not applied generation {config['desired_generation']} yet"
+        # Its `desired_generation` may be as old as its `generation`.
+        yield f"{name} has not applied the latest changes yet"
     for refusal in config["refused"]:
         yield f"{name} rejected generation {refusal['generation']}: {refusal['reason']}"
         yield from with_label("  ", refusal["detail"])
