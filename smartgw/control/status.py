@@ -59,7 +59,7 @@ class GatewayHealth:
         yield from context.data_plane.findings()
         yield from context.recovery.findings(time.time())
         yield from context.applier.findings()
-        yield from self._redis.findings(counters)
+        yield from self._redis.findings(counters, time.monotonic())
         yield from self._context.resolver.findings()
         yield from exhaustion_findings(counters)
         yield from compilation_findings(

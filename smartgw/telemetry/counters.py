@@ -235,8 +235,6 @@ class Counters:
     sockets_exhausted: int = _gauge("Processes that recently ran out of ports or file descriptors.")
     redis_disconnected: int = field(default=0, metadata={"kind": "gauge"})
     """Processes without a Redis connection. Exposed, inverted, as `smartgw_redis_up`."""
-    redis_starting: int = field(default=0, metadata={"kind": "gauge"})
-    """The disconnected processes that are still making their first connection."""
 
 
 _FIELDS: Final = {counter_field.name: counter_field for counter_field in fields(Counters)}

@@ -312,8 +312,6 @@ class SharedCounters:
         if error is not None:
             self._counters.redis_errors[error] += 1
         self._counters.redis_disconnected = int(not self.breaker.closed)
-        is_starting = self._startup_timeouts_left > 0 and error in (None, StoreFault.TIMEOUT)
-        self._counters.redis_starting = int(is_starting)
 
     # ---- connection lifecycle ----
 

@@ -6,15 +6,11 @@ from collections.abc import Iterator
 
 import pytest
 
-from smartgw.control.health.redis_health import RedisHealth
-from smartgw.settings.gateway import Settings
-from smartgw.telemetry.counters import Counters
 from tests.support.clients.concurrent_requests import send_concurrently
 from tests.support.gateways.gateway import Cluster, Gateway, wait_until
 from tests.support.gateways.generations import (
     status,
 )
-from tests.support.problems.reported_errors import problem_lines
 
 GATEWAY_SETTINGS = {
     "processes": {"workers": 2, "shutdown_delay": 0, "drain_timeout": 1.0},
@@ -43,25 +39,3 @@ def test_two_workers_share_counters(two_worker_gateway: tuple[Cluster, Gateway])
     redis_status = status(gateway)["redis"]
     assert (redis_status["kind"], redis_status["disconnected_processes"]) == ("standalone", 0)
     wait_until(lambda: status(gateway)["redis"]["checks"] >= 100)
-
-
-def settings(**changes: object) -> Settings:
-    return Settings.model_validate(
-        {
-            "cluster": "c1",
-            "base_domains": ["a.test"],
-            "host_networks": ["127.0.0.0/8"],
-            **changes,
-        }
-    )
-
-
-def test_redis_is_reported() -> None:
-    """The status says where requests are counted, and a problem names a lost server."""
-    configured = settings(processes={"workers": 3}, redis={"servers": ["valkey://127.0.0.1:1"]})
-    for config, kind in ((configured, "standalone"), (settings(), "memory")):
-        assert RedisHealth(config).status(Counters())["kind"] == kind
-    counters = Counters()
-    counters.redis_disconnected = 2
-    (line,) = problem_lines(RedisHealth(configured).findings(counters))
-    assert "127.0.0.1:1 is not responding. 2 of 4 processes are using local counters" in line

@@ -172,6 +172,7 @@ def test_apps_are_served_while_redis_is_down(
         assert metric(gateway, "smartgw_rate_limit_local_fallbacks_total") == fallbacks + 100, (
             "none has waited"
         )
+        wait_until(lambda: "redis_down" in gateway.problems())
         status, body = gateway.internal("/readyz")
         assert status == 200
         assert any("redis_down" in line for line in json.loads(body)["degraded"])

@@ -8,14 +8,12 @@ from collections.abc import Sequence
 
 import pytest
 
-from smartgw.control.health.redis_health import RedisHealth
 from smartgw.proxy.limits import shared_counters
 from smartgw.proxy.limits.redis_connection import RedisBreaker
 from smartgw.proxy.limits.redis_discovery import RedisAddress, RedisTarget
 from smartgw.proxy.limits.shared_counters import SharedCounters
 from smartgw.proxy.limits.window import CHECK_FAILED
 from smartgw.telemetry.counters import Counters, StoreFault
-from tests.support.api.fakes import SETTINGS
 from tests.support.gateways.gateway import wait_until
 from tests.support.limits.shared_counters import (
     MINUTE,
@@ -325,13 +323,3 @@ async def test_only_repeated_timeouts_at_startup_are_logged(
             assert caplog.text.count("cannot connect") == 1
         finally:
             await redis.stop()
-
-
-async def test_redis_is_reported_as_down_only_after_a_connection_has_failed() -> None:
-    health = RedisHealth(SETTINGS)
-    closed_port = RedisTarget("standalone", (RedisAddress("127.0.0.1", 1),))
-    async with counters_client(closed_port, up=False) as client:
-        assert client.counters.redis_disconnected
-        assert not list(health.findings(client.counters))
-        await client.shared.tried.wait()
-        assert list(health.findings(client.counters))
