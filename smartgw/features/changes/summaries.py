@@ -5,6 +5,7 @@ Summaries name people, hosts and apps. They never quote plugin settings, which m
 
 import json
 from collections.abc import Collection, Iterator, Mapping
+from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
 from smartgw.base.wording import pluralize
@@ -23,6 +24,7 @@ from smartgw.features.apps.records import (
 from smartgw.features.changes.managers import is_live
 from smartgw.features.domains.records import DomainClaim
 from smartgw.features.hosts.records import ENROLLMENTS
+from smartgw.routing.access_config import OPEN_ACCESS
 from smartgw.routing.app_config import AppState
 from smartgw.state.effects import name_some
 from smartgw.state.interface import RecordVersions
@@ -228,6 +230,11 @@ def _differing(old: Mapping[str, Any], new: Mapping[str, Any]) -> list[str]:
     return [name for name in {**old, **new} if old.get(name) != new.get(name)]
 
 
+def _with_defaults(app: App) -> dict[str, Any]:
+    """Return an app's fields. Its record has either all of the access fields or none."""
+    return app_fields(replace(app, access=app.access or OPEN_ACCESS))
+
+
 def _app_edits(name: str, old: App, new: App) -> Iterator[Clause]:
     if old.state is not new.state:
         yield Clause(_STATE_VERBS[new.state], name)
@@ -235,8 +242,8 @@ def _app_edits(name: str, old: App, new: App) -> Iterator[Clause]:
         yield Clause("remove", f"policy {old.policy} from {name}")
     elif old.policy != new.policy:
         yield Clause("protect", f"{name} with policy {new.policy}")
-    values = app_fields(new)
-    fields = sorted({*_differing(app_fields(old), values)} - {"state", "policy", "owner_epoch"})
+    values = _with_defaults(new)
+    fields = sorted({*_differing(_with_defaults(old), values)} - {"state", "policy", "owner_epoch"})
     if not fields:
         return
     value = values.get(fields[0])

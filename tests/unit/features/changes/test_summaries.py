@@ -1,10 +1,13 @@
 """The words for changes that write no declared record."""
 
+from dataclasses import replace
+
 import pytest
 
 from smartgw.control.health.changes import ReportedChange
 from smartgw.features.apps.records import app_key, register
 from smartgw.features.changes.summaries import describe_effect, summarize
+from smartgw.routing.access_config import OPEN_ACCESS
 
 
 def summary(action, subject, values, *apps):
@@ -58,3 +61,10 @@ def test_the_records_that_are_left_out_keep_their_verb(verbs, ending):
         for verb, app in zip(verbs, apps, strict=True)
     }
     assert describe_effect(records, None).endswith(ending)
+
+
+def test_the_first_access_setting_does_not_count_as_a_change_of_the_others():
+    app = register(app_id="shop")
+    edited = replace(app, access=replace(OPEN_ACCESS, max_body=100))
+    effect = describe_effect({app_key("shop"): (app, edited)}, None)
+    assert effect == "Change the max_body of app shop to 100"
