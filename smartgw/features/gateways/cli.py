@@ -64,9 +64,9 @@ def _warnings(row: Gateway) -> Iterator[str]:
         return
     if config["status"] == "silent":
         yield f"{name} has not reported for {duration(row['last_seen_seconds'] or 0)}"
-    elif config["status"] == "pending":
-        # Its `desired_generation` may be as old as its `generation`.
-        yield f"{name} has not applied the latest changes yet"
+    elif config["status"] == "pending" and config["degraded"]:
+        # Every change is pending for a moment, and `desired_generation` may be out of date too.
+        yield f"{name} is falling behind: it has not applied the latest changes"
     for refusal in config["refused"]:
         yield f"{name} rejected generation {refusal['generation']}: {refusal['reason']}"
         yield from with_label("  ", refusal["detail"])
