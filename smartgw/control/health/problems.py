@@ -77,7 +77,7 @@ REDIS_DOWN = ProblemType(
     id="redis_down",
     severity=Severity.WARNING,
     message="Redis for rate limiting is unavailable: {why}.",
-    effect="{processes} are using local counters, so clients may exceed their limits. {effect}",
+    effect="Local counters are in use in {processes}, so clients may exceed their limits. {effect}",
     next="{next}",
     next_supervised=(
         "Unless you use your own Redis, read {logs}/valkey.log on {gateway}. If Valkey cannot "

@@ -1,15 +1,36 @@
 """Reports on the Redis server that holds the counters."""
 
-import math
 from collections.abc import Iterator
-from typing import Any
+from dataclasses import dataclass
+from typing import Any, Final
 
+from smartgw.base.wording import pluralize
 from smartgw.control.health.capacity import CounterWindow
 from smartgw.control.health.problems import REDIS_DOWN
 from smartgw.proxy.limits.budget_counters import RECONNECT_SECONDS
 from smartgw.settings.gateway import Settings
 from smartgw.telemetry.counters import Counters
 from smartgw.telemetry.problem import Finding, Severity, Subject, SubjectKind
+
+_RECOVERY_RATE: Final = 0.5
+"""Seconds of downtime that each connected second cancels."""
+_MAX_DOWNTIME: Final = 2 * RECONNECT_SECONDS
+
+
+@dataclass(slots=True)
+class _Downtime:
+    """A leaky bucket of the seconds without a connection, so that flapping counts too."""
+
+    seconds: float = 0.0
+    at: float = 0.0
+    was_down: bool = False
+
+    def update(self, now: float, *, is_down: bool) -> float:
+        """Record the state at a monotonic time, and return the recent downtime."""
+        change = (now - self.at) * (1 if self.was_down else -_RECOVERY_RATE)
+        self.seconds = min(max(self.seconds + change, 0.0), _MAX_DOWNTIME)
+        self.at, self.was_down = now, is_down
+        return self.seconds
 
 
 class RedisHealth:
@@ -19,8 +40,7 @@ class RedisHealth:
         self._workers = settings.processes.workers
         self._kind: str = settings.redis.mode if settings.redis.servers else "memory"
         self._rejected = CounterWindow()
-        self._outage_began = math.inf
-        self._last_down = -math.inf
+        self._downtime = _Downtime()
         # Server URLs contain no secrets, because the password is in a separate file.
         servers = (server.partition("://")[2] for server in settings.redis.servers)
         self._servers = ", ".join(servers)
@@ -28,27 +48,24 @@ class RedisHealth:
     def findings(self, counters: Counters, now: float) -> Iterator[Finding]:
         """Yield a finding if Redis is unavailable. `counters` are summed over all processes.
 
-        Every start and upgrade leaves a short gap, through which calls with a budget wait. It is
-        a problem only if it outlasts that wait, recurs at once, or has made a call fail.
+        Every start and upgrade leaves short gaps, through which calls with a budget wait. They are
+        a problem only if they add up to that wait, or have made such a call fail.
         """
         # The control process counts too, because it rate limits API requests.
-        processes = 1 if self._workers == 1 else self._workers + 1
+        total = 1 if self._workers == 1 else self._workers + 1
         disconnected = counters.redis_disconnected
         rejected = self._rejected.increase(counters.budget_check_failures, now)
-        if not disconnected:
-            if now - self._last_down >= RECONNECT_SECONDS:
-                self._outage_began = math.inf
-            return
-        self._outage_began = min(self._outage_began, now)
-        self._last_down = now
-        if rejected or now - self._outage_began >= RECONNECT_SECONDS:
+        downtime = self._downtime.update(now, is_down=bool(disconnected))
+        if disconnected and (rejected or downtime >= RECONNECT_SECONDS):
             effect = "Requests that have a budget, such as session DNS queries, would get 503."
             if rejected:
-                effect = f"{rejected:,} requests with a budget got 503 in the last minute."
+                calls = pluralize(rejected, "request")
+                effect = f"{calls} with a budget got 503 in the last minute."
+            affected = f"{disconnected} of {total} processes" if total > 1 else "the gateway"
             facts = {
                 "effect": effect,
                 "why": f"{self._servers} is not responding",
-                "processes": f"{disconnected} of {processes} processes",
+                "processes": affected,
                 "next": f"Check that Redis is running and reachable at {self._servers}.",
             }
             subject = Subject(SubjectKind.REDIS, self._servers)

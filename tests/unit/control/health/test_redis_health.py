@@ -25,26 +25,28 @@ def test_the_problem_names_the_lost_server():
     redis, counters = health(**SHARED), Counters(redis_disconnected=2)
     assert not list(redis.findings(counters, 0.0))
     (line,) = problem_lines(redis.findings(counters, 60.0))
-    assert "127.0.0.1:1 is not responding. 2 of 4 processes are using local counters" in line
+    assert "127.0.0.1:1 is not responding. Local counters are in use in 2 of 4 processes" in line
 
 
 @pytest.mark.parametrize(
     ("down", "reported"),
     [
-        pytest.param("xxxxx.............", "..................", id="an upgrade"),
-        pytest.param("xxxxx........xxxxx", "..................", id="two upgrades"),
-        pytest.param("xxxxxxxxxxxx......", "........xxxx......", id="an outage"),
-        pytest.param("xxxxx..xxxx..xxx..", "........xxx..xxx..", id="flapping"),
+        pytest.param("xx......xxxx..", "", id="a start, then the supervisor's upgrade"),
+        pytest.param("xxxxxx............" * 3, "", id="one machine after another"),
+        pytest.param("xxxxxxxxxxxx......", "........xxxx", id="an outage"),
+        pytest.param("xxxxx..xxxxxx..xxx", "...........xx..xxx", id="flapping"),
+        pytest.param("xxxxxxx........xxxxxxx", "....................xx", id="repeated outages"),
+        pytest.param("x" * 99 + "." * 32 + "xxxx", "." * 8 + "x" * 91, id="after a recovery"),
     ],
 )
-def test_a_single_short_gap_is_no_problem(down, reported):
+def test_occasional_short_gaps_are_no_problem(down, reported):
     """Each character is one second."""
     redis = health(**SHARED)
     seen = (
         any(redis.findings(Counters(redis_disconnected=int(state == "x")), second))
         for second, state in enumerate(down)
     )
-    assert "".join("x" if is_reported else "." for is_reported in seen) == reported
+    assert "".join("x" if is_reported else "." for is_reported in seen).rstrip(".") == reported
 
 
 def test_a_failed_call_is_reported_at_once():
