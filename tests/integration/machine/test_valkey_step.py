@@ -35,6 +35,7 @@ from smartgw.proxy.limits.span import Span
 from smartgw.proxy.limits.table import WindowTable
 from smartgw.telemetry.counters import Counters
 from smartgw_hosts.tasks import cancel_and_wait
+from tests.support.gateways.gateway import wait_until
 from tests.support.processes.servers import WAIT_TIMEOUT, free_port
 from tests.support.state.nats_machines import Processes
 from tests.support.state.state_stores import until
@@ -212,6 +213,34 @@ async def test_a_single_machine_keeps_its_budgets_when_valkey_crashes(site: Site
     await until(lambda: snapshot.exists() and b"chat" in snapshot.read_bytes())
     node.processes.kill()
     await until_used(node.gateway, 7)
+
+
+async def test_the_relay_works_while_the_supervisors_are_blocked(site: Site) -> None:
+    """A blocking client stops this event loop, as a write to a stalled disk would."""
+    first, second, third = [await site.join(f"gw-{number}") for number in (1, 2, 3)]
+    await until(lambda: second.primary == third.primary == first.id)
+
+    def ping() -> bool:
+        with socket.socket(socket.AF_UNIX) as client, contextlib.suppress(ConnectionError):
+            client.settimeout(WAIT_TIMEOUT)
+            client.connect(str(third.directory.redis_socket))
+            client.sendall(b"PING\r\n")
+            return client.recv(100) == b"+PONG\r\n"
+        return False
+
+    wait_until(ping)
+    first.processes.kill()
+    wait_until(ping, description="a failover without the supervisors' event loop")
+
+
+async def test_a_switch_between_other_machines_writes_nothing(tmp_path: Path) -> None:
+    directory = MachineDirectory(tmp_path)
+    directory.create()
+    links = Links(directory, "a")
+    await links.route_to("b")
+    directory.redis_socket.with_suffix(".new").mkdir()  # makes a write fail
+    await links.route_to("c")
+    assert directory.redis_socket.resolve() == directory.redis_relay_socket
 
 
 async def test_only_current_machines_of_the_cluster_are_admitted(site: Site) -> None:

@@ -100,10 +100,12 @@ class Links:
         directory = self._directory
         is_local = machine_id == self._machine_id
         target = directory.valkey_socket if is_local else directory.redis_relay_socket
-        temporary = directory.redis_socket.with_suffix(".new")
-        temporary.unlink(missing_ok=True)
-        temporary.symlink_to(target.name)
-        temporary.replace(directory.redis_socket)
+        # A switch between two other machines writes nothing, so it works on a stalled disk.
+        if directory.redis_socket.resolve() != target.resolve():
+            temporary = directory.redis_socket.with_suffix(".new")
+            temporary.unlink(missing_ok=True)
+            temporary.symlink_to(target.name)
+            temporary.replace(directory.redis_socket)
         if machine_id == self._primary:
             return
         previous = self._primary

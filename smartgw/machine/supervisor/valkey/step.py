@@ -15,10 +15,11 @@ from smartgw.machine.supervisor.steps import LocalMachine
 from smartgw.machine.supervisor.valkey.budgets import copy_budgets
 from smartgw.machine.supervisor.valkey.election import Election, Server
 from smartgw.machine.supervisor.valkey.links import Links
+from smartgw.machine.supervisor.valkey.loop_thread import LoopThread
 from smartgw.proxy.limits.redis_client import RedisClient
 from smartgw.proxy.limits.redis_connection import StoreError
 from smartgw_hosts.tasks import cancel_and_wait
-from smartgw_hosts.ticks import next_tick
+from smartgw_hosts.ticks import until_tick
 
 PROBE_SECONDS: Final = 1.0
 """The interval between probes."""
@@ -104,7 +105,11 @@ class ValkeyStep:
 
 
 class PrimaryFollower:
-    """Probes the cluster's servers, routes the gateway to the primary and copies its budgets."""
+    """Probes the cluster's servers, routes the gateway to the primary and copies its budgets.
+
+    It has its own thread, because calls with a budget pass through its relay, and the supervisor's
+    other steps block while the disk stalls.
+    """
 
     def __init__(self, links: Links, machine_id: str, keep_awake: Callable[[], None]) -> None:
         self.local_reply_at = time.monotonic()
@@ -117,6 +122,7 @@ class PrimaryFollower:
         self._probe_clients: dict[str, RedisClient] = {}
         self._probing: asyncio.Task[None] | None = None
         self._copying: asyncio.Task[None] | None = None
+        self._thread = LoopThread("valkey")
 
     @property
     def primary_id(self) -> str | None:
@@ -124,6 +130,15 @@ class PrimaryFollower:
 
     async def update(self, machines: Sequence[Machine]) -> None:
         """Set the trusted machines of the cluster. Raises OSError."""
+        await self._thread.run(self._update(machines))
+
+    async def close(self) -> None:
+        await self._thread.run(self._close())
+        await self._thread.close()
+
+    # ---- in the thread ----
+
+    async def _update(self, machines: Sequence[Machine]) -> None:
         self._machines = machines
         if (previous := self._probing) is None or previous.done():
             # Started first, so that the gateway has a server even if the port is taken.
@@ -132,7 +147,7 @@ class PrimaryFollower:
                 previous.result()  # raises the error that ended it
         await self._links.update(machines)
 
-    async def close(self) -> None:
+    async def _close(self) -> None:
         await cancel_and_wait(self._probing, self._copying)
         for client in self._probe_clients.values():
             await client.aclose()
@@ -154,7 +169,9 @@ class PrimaryFollower:
             if primary is not None and primary != self._primary:
                 await self._switch_to(primary)
             # The gateway is waiting for the first server to start.
-            await next_tick(PROBE_SECONDS / 10 if primary is None else PROBE_SECONDS)
+            interval = PROBE_SECONDS / 10 if primary is None else PROBE_SECONDS
+            # Between the main thread's ticks, so that the two do not compete for the GIL.
+            await asyncio.sleep(until_tick(interval, time.monotonic() + interval / 2))
 
     async def _probe(self, machine_id: str) -> int | None:
         """Return when a machine's server started, or None if it does not respond."""
