@@ -11,6 +11,7 @@ import hashlib
 import ssl
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from cryptography import x509
@@ -100,18 +101,13 @@ class Links:
         directory = self._directory
         is_local = machine_id == self._machine_id
         target = directory.valkey_socket if is_local else directory.redis_relay_socket
-        # A switch between two other machines writes nothing, so it works on a stalled disk.
-        if directory.redis_socket.resolve() != target.resolve():
-            temporary = directory.redis_socket.with_suffix(".new")
-            temporary.unlink(missing_ok=True)
-            temporary.symlink_to(target.name)
-            temporary.replace(directory.redis_socket)
-        if machine_id == self._primary:
-            return
-        previous = self._primary
-        self._primary = machine_id
-        await cancel_and_wait(*self._outgoing)
-        if not is_local and previous in (None, self._machine_id):
+        previous, self._primary = self._primary, machine_id
+        if machine_id != previous:
+            await cancel_and_wait(*self._outgoing)
+        # A stalled disk must stop neither the relay nor a switch between two other machines.
+        if is_relinked := directory.redis_socket.resolve() != target.resolve():
+            await asyncio.to_thread(_replace_link, directory.redis_socket, target.name)
+        if not is_local and (is_relinked or previous is None):
             with contextlib.suppress(TimeoutError, StoreError):
                 async with asyncio.timeout(CONNECT_SECONDS), self.client(self._machine_id) as own:
                     await own.client_kill_filter(_type="normal")
@@ -190,6 +186,13 @@ class Links:
         context.load_verify_locations(cadata=roots)
         context.load_cert_chain(self._directory.tls_certificate, self._directory.tls_key)
         return context
+
+
+def _replace_link(link: Path, target: str) -> None:
+    temporary = link.with_suffix(".new")
+    temporary.unlink(missing_ok=True)
+    temporary.symlink_to(target)
+    temporary.replace(link)
 
 
 def _pin_of(transport: asyncio.BaseTransport) -> str:

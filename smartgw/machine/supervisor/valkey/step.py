@@ -72,6 +72,7 @@ class ValkeyStep:
     def __init__(self) -> None:
         self._program: str | None = None
         self._follower: PrimaryFollower | None = None
+        self._logged_primary: str | None = None
 
     async def reconcile(self, machine: LocalMachine) -> str | None:
         directory = machine.directory
@@ -97,7 +98,11 @@ class ValkeyStep:
                 "valkey-server is not responding. If its log says that it cannot load "
                 "data/valkey/dump.rdb, delete that file, which may reset the budgets"
             )
-        return self._follower.primary_id
+        primary = self._follower.primary_id
+        if primary != self._logged_primary:
+            self._logged_primary = primary
+            _log.info("rate limits and budgets are counted in the Valkey of %s", primary)
+        return primary
 
     async def close(self) -> None:
         if self._follower is not None:
@@ -108,7 +113,7 @@ class PrimaryFollower:
     """Probes the cluster's servers, routes the gateway to the primary and copies its budgets.
 
     It has its own thread, because calls with a budget pass through its relay, and the supervisor's
-    other steps block while the disk stalls.
+    other steps block while the disk stalls. So can a log line, which is why `ValkeyStep` logs.
     """
 
     def __init__(self, links: Links, machine_id: str, keep_awake: Callable[[], None]) -> None:
@@ -186,7 +191,6 @@ class PrimaryFollower:
         return int(fields["server_time_usec"]) // 1_000_000 - int(fields["uptime_in_seconds"])
 
     async def _switch_to(self, primary: Server) -> None:
-        _log.info("rate limits and budgets are counted in the Valkey of %s", primary.machine_id)
         await cancel_and_wait(self._copying)
         await self._links.route_to(primary.machine_id)
         self._primary = primary
