@@ -29,7 +29,8 @@ class _Downtime:
         """Record the state at a monotonic time, and return the recent downtime."""
         change = (now - self.at) * (1 if self.was_down else -_RECOVERY_RATE)
         self.seconds = min(max(self.seconds + change, 0.0), _MAX_DOWNTIME)
-        self.at, self.was_down = now, is_down
+        self.at = now
+        self.was_down = is_down
         return self.seconds
 
 

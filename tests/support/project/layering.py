@@ -34,7 +34,7 @@ DOES_IO = _patterns("""
         sorted_keys
     smartgw.control: api core credential_use handover limit_table monitor readiness recovery
         settings staleness status workers
-    smartgw.control.health: compiled heartbeat_service nats_monitor queries
+    smartgw.control.health: compiled heartbeat_service nats_monitor queries redis_health
     smartgw.control.sync: acks applier
     smartgw.features: kinds
     smartgw.features.*: api cli data feature service settings
