@@ -312,6 +312,8 @@ def test_distant_host_reaches_all_workers(
     monkeypatch.setattr(GatewayDialer, "connect", delayed_connect)
     # Otherwise, dials that time out one after another would look like concurrent connections.
     monkeypatch.setattr("smartgw_hosts.tunnel.agent.DIAL_TIMEOUT", 3_600)
+    # The host must start with a tunnel to only one worker.
+    monkeypatch.setattr(gateway, "has_tunnels_from", lambda name: gateway.state(name) == "healthy")
     with tunneled_host(cluster, gateway) as host, ThreadPoolExecutor(16) as clients:
         wait_until(lambda: connections > workers, description=lambda: connections)
         answers = [clients.submit(gateway.request, host.hostname, "/", "POST") for _ in range(16)]
