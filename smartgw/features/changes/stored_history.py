@@ -59,6 +59,7 @@ class StoredHistory:
         self._started = time.time()
         self._unsaved: deque[ReportedChange] = deque(maxlen=MAX_CHANGES)
         self._writes = 0
+        self._is_trim_due = False
         self._fetched: set[str] = set()
         self._read_lock = asyncio.Lock()
         self._read_at = float("-inf")
@@ -117,16 +118,20 @@ class StoredHistory:
             exists = True
             if self._unsaved[0] is change:  # otherwise, the full queue has dropped it
                 self._unsaved.popleft()
-            if self._writes % _WRITES_PER_TRIM == 0 and _is_idle(self._trimmer):
-                self._trimmer = asyncio.create_task(self._trim(bucket), name="trim history")
+            if self._writes % _WRITES_PER_TRIM == 0:
+                self._is_trim_due = True
+                if _is_idle(self._trimmer):
+                    self._trimmer = asyncio.create_task(self._trim(bucket), name="trim history")
             self._writes += 1
 
     async def _trim(self, bucket: KeyValue) -> None:
         """Delete the changes that the log has evicted, so that loading it stays cheap."""
-        with contextlib.suppress(*_UNAVAILABLE):  # the next trim catches up
-            evicted = [key for key in await self._fetch(bucket) if not self._has(key)]
-            for key in evicted:
-                await bucket.put(key, b"", _REMOVAL)
+        while self._is_trim_due:  # a pass misses the changes that are written meanwhile
+            self._is_trim_due = False
+            with contextlib.suppress(*_UNAVAILABLE):  # the next trim catches up
+                evicted = [key for key in await self._fetch(bucket) if not self._has(key)]
+                for key in evicted:
+                    await bucket.put(key, b"", _REMOVAL)
 
     async def _read(self, store: JetStreamStore) -> None:
         with contextlib.suppress(*_UNAVAILABLE):  # the next request tries again

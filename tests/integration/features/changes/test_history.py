@@ -5,6 +5,7 @@ import json
 
 import pytest
 
+from smartgw.features.changes.stored_history import StoredHistory
 from smartgw.proxy.plugins.scrypt import hash_password
 from smartgw.state import jetstream
 from smartgw.state.buckets import BucketKind
@@ -201,14 +202,24 @@ async def test_a_kept_edit_can_be_applied_again():
         assert again["changed"] == expected["changed"]
 
 
-async def test_the_stored_history_is_bounded(monkeypatch):
+async def test_the_stored_history_is_bounded_even_if_a_burst_outruns_a_trim(monkeypatch):
+    burst_is_stored, fetch = asyncio.Event(), StoredHistory._fetch
+
+    async def slow_fetch(history, bucket):
+        keys = await fetch(history, bucket)
+        await burst_is_stored.wait()
+        return keys
+
+    monkeypatch.setattr(StoredHistory, "_fetch", slow_fetch)
     monkeypatch.setattr("smartgw.features.changes.history.MAX_CHANGES", 5)
     monkeypatch.setattr("smartgw.features.changes.stored_history._WRITES_PER_TRIM", 1)
     async with in_process_gateway({}) as gateway:
         bucket = KeyValue(gateway.core.store.requests, BucketKind.USAGE.bucket("smartgw"))
         for number in range(20):
             await gateway.ok(f"PUT apps/app-{number}", {})
-        await eventually(lambda: bucket.keys("*.change.*"), lambda keys: len(keys) < 10)
+        await eventually(lambda: bucket.keys("*.change.*"), lambda keys: len(keys or ()) >= 20)
+        burst_is_stored.set()
+        await eventually(lambda: bucket.keys("*.change.*"), lambda keys: len(keys) == 5)
 
 
 async def test_a_new_tenant_does_not_see_the_changes_of_its_namesake(nats):
