@@ -1,5 +1,6 @@
 """File operations that are atomic and survive a power loss."""
 
+import errno
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -52,9 +53,11 @@ def open_atomic(
             replace_file(temporary, path, dir_fd)
         else:
             _rename_exclusive(temporary, path, dir_fd)
-    except BaseException:
+    except BaseException as error:
         with suppress(OSError):
             os.unlink(temporary, dir_fd=dir_fd)
+        if isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT):
+            error.filename = os.fspath(path)  # a failed write names no file
         raise
     if sync:
         sync_path(path.parent, dir_fd=dir_fd)

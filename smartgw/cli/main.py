@@ -14,7 +14,7 @@ from functools import partial
 from typing import TYPE_CHECKING, NamedTuple, cast
 
 from smartgw.base.build.extras import install_command
-from smartgw.client.errors import CommandError
+from smartgw.client.errors import FILE_ERROR_ADVICE, CommandError, explain_file_error
 from smartgw.client.output import print_error
 from smartgw.client.parser import Command, Parser
 from smartgw_hosts import system
@@ -368,7 +368,9 @@ def main(argv: Sequence[str]) -> int:
             if name and not system.IS_LINUX and needs_linux(name):
                 raise CommandError(_LINUX_ONLY)
         args = parser.parse_args(argv)
-        return int(args.run(args))
+        code = int(args.run(args))
+        print(end="", flush=True)  # at exit, a failure could no longer be reported
+        return code
     except ModuleNotFoundError as error:
         if (error.name or "smartgw").startswith("smartgw"):
             raise
@@ -389,9 +391,21 @@ def main(argv: Sequence[str]) -> int:
     except KeyboardInterrupt:
         pass
     except BrokenPipeError:
-        # The reader closed the pipe (`smartgw status | head`), so avoid flushing to it at exit.
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+        pass  # the reader has seen enough, as in `smartgw status | head`
+    except OSError as error:
+        if error.errno not in FILE_ERROR_ADVICE:
+            raise
+        print_error(f"smartgw {name}", explain_file_error(error, "input or output failed"))
+    _flush_or_discard_output()
     return 1
+
+
+def _flush_or_discard_output() -> None:
+    """Keep Python from reporting, at exit, that stdout cannot be written."""
+    try:
+        print(end="", flush=True)
+    except OSError:
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
 
 def needs_linux(name: str) -> bool:

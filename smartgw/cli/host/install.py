@@ -28,7 +28,7 @@ from smartgw.cli.host.service_files import (
     unit_text,
 )
 from smartgw.client import systemd
-from smartgw.client.errors import CommandError
+from smartgw.client.errors import CommandError, explain_file_error
 from smartgw.client.output import print_error
 from smartgw_hosts import keyfile
 from smartgw_hosts.deploy.checks import wait_for_app
@@ -112,7 +112,7 @@ def _file_errors() -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        raise CommandError(f"{error.filename}: {error.strerror}") from None
+        raise CommandError(explain_file_error(error, "the service's files")) from None
     except (ValueError, keyfile.KeyFileError) as error:
         raise CommandError(str(error)) from None
 

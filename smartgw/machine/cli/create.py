@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from smartgw.client.errors import CommandError
+from smartgw.client.errors import CommandError, explain_file_error
 from smartgw.features.changes.cli.config import parse_value
 from smartgw.features.changes.cli.files import read_references
 from smartgw.features.gateways.local.directory import MachineDirectory
@@ -137,8 +137,6 @@ def reporting_write_errors(directory: MachineDirectory) -> Iterator[None]:
             f"cannot use {error.filename}: permission denied; use sudo, or choose another directory"
         ) from None
     except OSError as error:
-        raise CommandError(
-            f"cannot use {error.filename or directory.root}: {error.strerror}"
-        ) from None
+        raise CommandError(explain_file_error(error, directory.root)) from None
     except keyfile.KeyFileError as error:
         raise CommandError(str(error)) from None

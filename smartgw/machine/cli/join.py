@@ -20,7 +20,7 @@ from socket import create_connection
 from typing import Any, Final
 
 from smartgw.client.client import ApiClient, ApiEndpoint, Unreachable
-from smartgw.client.errors import CommandError
+from smartgw.client.errors import CommandError, explain_file_error
 from smartgw.client.files import read_file
 from smartgw.client.output import print_error, print_result
 from smartgw.client.parser import JSON, Command, argument, argument_type, check_cluster
@@ -135,7 +135,7 @@ def _reporting_file_errors(directory: MachineDirectory) -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        raise CommandError(f"{error.filename or directory.root}: {error.strerror}") from None
+        raise CommandError(explain_file_error(error, directory.root)) from None
     except keyfile.KeyFileError as error:
         raise CommandError(str(error)) from None
 

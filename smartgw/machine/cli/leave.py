@@ -8,7 +8,7 @@ from contextlib import suppress
 from typing import Final
 
 from smartgw.client.client import ApiClient, ApiEndpoint
-from smartgw.client.errors import CommandError
+from smartgw.client.errors import CommandError, explain_file_error
 from smartgw.client.output import print_result, report
 from smartgw.client.parser import JSON, Command, argument
 from smartgw.features.gateways.changes import check_not_last
@@ -65,10 +65,7 @@ def run(args: argparse.Namespace) -> int:
         is_last = args.delete_installation is not None
         _delete_files(directory, Departure.DELETED if is_last else Departure.REMOVED)
     except OSError as error:
-        raise CommandError(
-            f"{error.filename or directory.root}: {error.strerror}; run this command as root, or "
-            "as the user that runs the gateway"
-        ) from None
+        raise CommandError(explain_file_error(error, directory.root)) from None
     lines = list(_summary(args, membership, machine_id))
     if departure in (Departure.OUTDATED, Departure.COPY):
         # The machine's record and DNS records may belong to another disk that is still in use.

@@ -9,7 +9,7 @@ from ipaddress import ip_address
 from typing import Final
 
 from smartgw.base.os.network import has_address
-from smartgw.client.errors import CommandError
+from smartgw.client.errors import CommandError, explain_file_error
 from smartgw.client.output import print_result
 from smartgw.client.parser import JSON, Command, argument, argument_type
 from smartgw.features.gateways.addresses import (
@@ -91,7 +91,7 @@ def set_address(args: argparse.Namespace) -> int:
             *_next_steps(directory, membership, recorded, new, applied=obstacle is None),
         ]
     except OSError as error:
-        raise CommandError(f"{error.filename or directory.root}: {error.strerror}") from None
+        raise CommandError(explain_file_error(error, directory.root)) from None
     result = {
         "machine": new.id,
         "address": new.address,

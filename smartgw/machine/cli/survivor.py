@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 
-from smartgw.client.errors import CommandError
+from smartgw.client.errors import CommandError, explain_file_error
 from smartgw.features.gateways.local.directory import MachineDirectory
 from smartgw.features.gateways.local.nats_health import NatsHealth
 from smartgw.features.gateways.local.status import explain_departure
@@ -162,6 +162,4 @@ class Survivor:
             for other in self._others:
                 MembershipOverrides(self.directory).mark_removed(other)
         except OSError as error:
-            raise CommandError(
-                f"{self.directory.root}: {error.strerror}; fix that, and run this again as root"
-            ) from None
+            raise CommandError(explain_file_error(error, self.directory.root)) from None

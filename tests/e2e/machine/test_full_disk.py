@@ -46,6 +46,10 @@ def test_a_full_disk_is_named_as_the_cause(tmp_path: Path) -> None:
         wait_until(lambda: "disk is full" in write_error())
         wait_until(lambda: f"{machine.directory.data} is full" in problems().get("disk_full", ""))
         assert "changes_blocked" not in problems()
+        fill(disk)
+        code, _, error = machine.run("upgrade")
+        assert code == 1
+        assert f"{machine.directory.upgrade_request}: No space left on device; free up" in error
 
         filler.unlink()
         wait_until(lambda: not {"disk_full", "changes_blocked"} & problems().keys())

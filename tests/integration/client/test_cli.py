@@ -1,5 +1,6 @@
 """Tests for the CLI's help, exit codes and handling of missing extras."""
 
+import os
 import re
 import subprocess
 import sys
@@ -105,6 +106,30 @@ def test_a_closed_pipe_causes_no_traceback() -> None:
         assert process.stderr is not None
         process.stdout.close()
         assert "Traceback" not in process.stderr.read()
+
+
+@pytest.mark.parametrize("unbuffered", ["", "1"])
+def test_output_to_a_full_disk_is_an_error_with_advice(unbuffered: str) -> None:
+    with open("/dev/full", "w") as full:
+        result = subprocess.run(
+            [sys.executable, "-m", "smartgw", "version"],
+            env={**os.environ, "PYTHONUNBUFFERED": unbuffered},
+            stdout=full,
+            stderr=subprocess.PIPE,
+            text=True,
+            timeout=WAIT_TIMEOUT,
+        )
+    assert result.returncode == 1
+    assert result.stderr == (
+        "smartgw version: input or output failed: No space left on device; "
+        "free up disk space, and run this command again\n"
+    )
+
+
+def test_an_os_error_that_may_be_a_bug_keeps_its_traceback(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("smartgw.client.parser.Parser.parse_args", lambda *_: os.close(-1))
+    with pytest.raises(OSError, match="Bad file descriptor"):
+        main.main(["version"])
 
 
 @pytest.mark.parametrize("argv", [["apps", "show"], ["apps", "suspend"], ["explain"]])

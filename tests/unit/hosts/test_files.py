@@ -1,5 +1,6 @@
 """Atomic replacement of files."""
 
+import errno
 import os
 import stat
 from pathlib import Path
@@ -73,3 +74,11 @@ def test_an_exclusive_write_keeps_an_existing_file(
     with pytest.raises(FileExistsError), open_atomic(tmp_path / "file", overwrite=False) as file:
         file.write(b"second")
     assert [path.read_text() for path in tmp_path.iterdir()] == ["first"]
+
+
+def test_a_full_disk_error_names_the_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(os, "fsync", Mock(side_effect=OSError(errno.ENOSPC, "No space")))
+    with pytest.raises(OSError, match="No space") as caught:
+        write_atomic(tmp_path / "file", "text")
+    assert caught.value.filename == str(tmp_path / "file")
+    assert not list(tmp_path.iterdir())

@@ -290,6 +290,9 @@ class MachineDirectory:
                 if (owner := os.fstat(folder).st_uid) != os.geteuid():
                     os.fchown(file.fileno(), owner, -1)
                 file.write(text.encode())
+        except OSError as error:
+            error.filename = os.fspath(path)  # instead of a name that is relative to `folder`
+            raise
         finally:
             os.close(folder)
 
