@@ -2,11 +2,13 @@
 
 import asyncio
 import contextlib
+import errno
 import gc
 import shutil
 import socket
 import ssl
 import tempfile
+import threading
 import time
 from collections.abc import AsyncIterator
 from dataclasses import replace
@@ -23,7 +25,7 @@ from smartgw.machine.cli.setup import prepare_machine
 from smartgw.machine.supervisor.credentials import write_credentials
 from smartgw.machine.supervisor.plan import MachinePlan
 from smartgw.machine.supervisor.steps import LocalMachine
-from smartgw.machine.supervisor.valkey import step
+from smartgw.machine.supervisor.valkey import links, step
 from smartgw.machine.supervisor.valkey.links import Links
 from smartgw.proxy.limits.budget_counters import BudgetCounters
 from smartgw.proxy.limits.budgets import Budget, Charged
@@ -104,7 +106,7 @@ class Node:
                 try:
                     self.primary = await valkey.reconcile(machine)
                     self.error = ""
-                except TimeoutError as error:
+                except OSError as error:
                     self.error = str(error)
                 await asyncio.sleep(0.05)
         finally:
@@ -204,6 +206,55 @@ async def test_budgets_survive_the_loss_and_the_departure_of_the_primary(site: S
     await until_used(third.gateway, 40)
     assert await charge(third.gateway, 1) == 41
     await until_used(second.gateway, 41)  # its connection to the local server was closed
+
+
+async def test_a_switch_that_fails_does_not_split_the_budgets(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    first, second = [await site.join(name) for name in "ab"]
+    await until(lambda: second.primary == "a")
+    replace_link = links._replace_link
+
+    def fail_on_second(link: Path, target: str) -> None:
+        if link == second.directory.redis_socket:
+            raise OSError(errno.ENOSPC, "full")
+        replace_link(link, target)
+
+    monkeypatch.setattr(links, "_replace_link", fail_on_second)
+    site.set_state(first, "leaving")
+    await until(lambda: "full" in second.error and first.primary == "b")
+    site.set_state(first, "active")
+    await until(lambda: first.primary == "a")
+
+    await until_used(first.gateway, 0)
+    assert await charge(first.gateway, 100) == 100
+    await until_used(second.gateway, 100)
+    await until_used(second.own_server, 100)
+    assert await charge(second.gateway, 5) == 105
+    assert await charge(first.gateway, 0) == 105
+
+
+async def test_a_switch_that_waits_for_the_disk_is_not_blamed_on_valkey(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    first, second = [await site.join(name) for name in "ab"]
+    await until(lambda: second.primary == "a")
+    is_stalled, disk_works, replace_link = threading.Event(), threading.Event(), links._replace_link
+
+    def stalled(link: Path, target: str) -> None:
+        is_stalled.set()
+        disk_works.wait(WAIT_TIMEOUT)
+        replace_link(link, target)
+
+    monkeypatch.setattr(links, "_replace_link", stalled)
+    await first.power_off()
+    await until(is_stalled.is_set)
+    monkeypatch.setattr(step, "UNRESPONSIVE_SECONDS", 0.0)
+    await asyncio.sleep(0.2)
+    error = second.error
+    disk_works.set()
+    assert not error
+    await until(lambda: second.primary == "b")
 
 
 async def test_a_single_machine_keeps_its_budgets_when_valkey_crashes(site: Site) -> None:

@@ -93,7 +93,7 @@ class ValkeyStep:
                 if other.state != "removed" or other.id == own.id
             ]
         )
-        if time.monotonic() - self._follower.local_reply_at > UNRESPONSIVE_SECONDS:
+        if self._follower.local_silence > UNRESPONSIVE_SECONDS:
             raise TimeoutError(
                 "valkey-server is not responding. If its log says that it cannot load "
                 "data/valkey/dump.rdb, delete that file, which may reset the budgets"
@@ -114,24 +114,26 @@ class PrimaryFollower:
 
     It has its own thread, because calls with a budget pass through its relay, and the supervisor's
     other steps block while the disk stalls. So can a log line, which is why `ValkeyStep` logs.
+
+    Attributes:
+        primary_id: The machine to which the gateway was last routed.
+        local_silence: For how many seconds the local server had not answered, at the last probe.
     """
 
     def __init__(self, links: Links, machine_id: str, keep_awake: Callable[[], None]) -> None:
-        self.local_reply_at = time.monotonic()
+        self.primary_id: str | None = None
+        self.local_silence = 0.0
+        self._local_reply_at = time.monotonic()
         self._links = links
         self._keep_awake = keep_awake
         self._machine_id = machine_id
         self._machines: Sequence[Machine] = ()
         self._election = Election()
-        self._primary: Server | None = None
+        self._routed_to: Server | None = None
         self._probe_clients: dict[str, RedisClient] = {}
         self._probing: asyncio.Task[None] | None = None
         self._copying: asyncio.Task[None] | None = None
         self._thread = LoopThread("valkey")
-
-    @property
-    def primary_id(self) -> str | None:
-        return None if self._primary is None else self._primary.machine_id
 
     async def update(self, machines: Sequence[Machine]) -> None:
         """Set the trusted machines of the cluster. Raises OSError."""
@@ -165,13 +167,15 @@ class PrimaryFollower:
                 await self._probe_clients[machine_id].aclose()
                 del self._probe_clients[machine_id]
             probes = dict(zip(ids, await asyncio.gather(*map(self._probe, ids)), strict=True))
+            now = time.monotonic()
             if probes.get(self._machine_id) is not None:
-                self.local_reply_at = time.monotonic()
+                self._local_reply_at = now
+            self.local_silence = now - self._local_reply_at
             if None in probes.values():
                 self._keep_awake()  # this is often the first sign that a machine has failed
             self._election.update(self._machines, probes)
             primary = self._election.primary
-            if primary is not None and primary != self._primary:
+            if primary is not None and primary != self._routed_to:
                 await self._switch_to(primary)
             # The gateway is waiting for the first server to start.
             interval = PROBE_SECONDS / 10 if primary is None else PROBE_SECONDS
@@ -191,9 +195,12 @@ class PrimaryFollower:
         return int(fields["server_time_usec"]) // 1_000_000 - int(fields["uptime_in_seconds"])
 
     async def _switch_to(self, primary: Server) -> None:
+        # A switch that fails halfway must be followed by another, even to the previous server.
+        self._routed_to = None
         await cancel_and_wait(self._copying)
         await self._links.route_to(primary.machine_id)
-        self._primary = primary
+        self._routed_to = primary
+        self.primary_id = primary.machine_id
         self._keep_awake()
         if primary.machine_id != self._machine_id:
             copying = self._copy_budgets(primary.machine_id)
