@@ -3,11 +3,12 @@
 import asyncio
 import json
 import logging
+import os
 import signal
 import sys
 import time
 import tomllib
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import chain
 from pathlib import Path
@@ -239,10 +240,7 @@ class GatewayService(Service):
     def _endpoint_of(self, process: Process) -> ApiEndpoint | None:
         if self._token_file is None or process.code is not None:
             return None
-        # On a full disk, the gateway writes the file to its scratch directory instead.
-        runtime = scratch.runtime_directory()
-        fallbacks = () if runtime is None else runtime.glob(f"{scratch.PREFIX}*/{FILE_NAME}")
-        for path in chain([self._token_file], fallbacks):
+        for path in chain([self._token_file], _fallback_token_files()):
             with suppress(OSError, ValueError):
                 document = json.loads(path.read_bytes())
                 if document.get("pid") == process.pid:
@@ -366,3 +364,11 @@ class MachineServices:
             create = HostService if name.startswith(HOST_PREFIX) else Service
             self._services[name] = create(name, self._directory.log(name))
         return self._services[name]
+
+
+def _fallback_token_files() -> Iterator[Path]:
+    """Yield the files in scratch directories, where a gateway puts its token on a full disk."""
+    if (runtime := scratch.runtime_directory()) is not None:
+        yield from runtime.glob(f"{scratch.PREFIX}*/{FILE_NAME}")
+    else:  # other users can write to the temporary directory too
+        yield from (folder / FILE_NAME for folder in scratch.folders_in_use([os.geteuid()]))

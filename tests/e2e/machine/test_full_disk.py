@@ -58,7 +58,10 @@ def test_a_full_disk_is_named_as_the_cause(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.expected_traceback("No space left on device")
-def test_a_machine_starts_on_a_full_disk_and_recovers_without_a_restart(tmp_path: Path) -> None:
+@pytest.mark.parametrize("has_runtime_directory", [True, False])
+def test_a_machine_starts_on_a_full_disk_and_recovers_without_a_restart(
+    tmp_path: Path, has_runtime_directory: bool
+) -> None:
     if not can_create_disks():
         pytest.skip("needs root and loop devices")
     with (
@@ -66,11 +69,9 @@ def test_a_machine_starts_on_a_full_disk_and_recovers_without_a_restart(tmp_path
         static_site(tmp_path) as url,
         socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd,
     ):
-        runtime = {
-            "TMPDIR": str(disk.path),
-            "RUNTIME_DIRECTORY": str(tmp_path),
-            "NOTIFY_SOCKET": str(tmp_path / "notify"),
-        }
+        runtime = {"NOTIFY_SOCKET": str(tmp_path / "notify")}
+        if has_runtime_directory:
+            runtime |= {"TMPDIR": str(disk.path), "RUNTIME_DIRECTORY": str(tmp_path)}
         machine = InstalledMachine(disk.path, env=runtime)
 
         def is_served() -> bool:
