@@ -6,9 +6,11 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import BinaryIO
+from typing import BinaryIO, Final
 
 from smartgw_hosts.system import replace_file, set_permissions, sync_path
+
+_DISK_ERRORS: Final = (errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.EROFS)
 
 
 @contextmanager
@@ -56,8 +58,11 @@ def open_atomic(
     except BaseException as error:
         with suppress(OSError):
             os.unlink(temporary, dir_fd=dir_fd)
-        if isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT):
-            error.filename = os.fspath(path)  # a failed write names no file
+        # A failed write names no file, and the temporary name means nothing to a user.
+        if isinstance(error, OSError) and (
+            error.errno in _DISK_ERRORS or error.filename == os.fspath(temporary)
+        ):
+            error.filename = os.fspath(path)
         raise
     if sync:
         sync_path(path.parent, dir_fd=dir_fd)

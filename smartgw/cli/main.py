@@ -14,7 +14,7 @@ from functools import partial
 from typing import TYPE_CHECKING, NamedTuple, cast
 
 from smartgw.base.build.extras import install_command
-from smartgw.client.errors import FILE_ERROR_ADVICE, CommandError, explain_file_error
+from smartgw.client.errors import CommandError, explain_uncaught
 from smartgw.client.output import print_error
 from smartgw.client.parser import Command, Parser
 from smartgw_hosts import system
@@ -367,10 +367,7 @@ def main(argv: Sequence[str]) -> int:
             name = parser.get_default("command") or ""
             if name and not system.IS_LINUX and needs_linux(name):
                 raise CommandError(_LINUX_ONLY)
-        args = parser.parse_args(argv)
-        code = int(args.run(args))
-        print(end="", flush=True)  # at exit, a failure could no longer be reported
-        return code
+        return _run(parser, argv)
     except ModuleNotFoundError as error:
         if (error.name or "smartgw").startswith("smartgw"):
             raise
@@ -393,11 +390,23 @@ def main(argv: Sequence[str]) -> int:
     except BrokenPipeError:
         pass  # the reader has seen enough, as in `smartgw status | head`
     except OSError as error:
-        if error.errno not in FILE_ERROR_ADVICE:
+        if (text := explain_uncaught(error)) is None:
             raise
-        print_error(f"smartgw {name}", explain_file_error(error, "input or output failed"))
+        print_error(f"smartgw {name}".strip(), text)
     _flush_or_discard_output()
     return 1
+
+
+def _run(parser: Parser, argv: Sequence[str]) -> int:
+    """Run a command and flush its output, because a failure at exit could not be explained."""
+    try:
+        args = parser.parse_args(argv)
+    except SystemExit:  # after --help
+        print(end="", flush=True)
+        raise
+    code = int(args.run(args))
+    print(end="", flush=True)
+    return code
 
 
 def _flush_or_discard_output() -> None:

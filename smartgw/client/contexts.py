@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from smartgw.client.credentials import read_trusted_file
-from smartgw.client.errors import CommandError
+from smartgw.client.errors import DISK_FULL, CommandError, explain_file_error
 from smartgw.client.suggest import did_you_mean
 from smartgw_hosts import system
 from smartgw_hosts.files import make_directory, write_atomic
@@ -84,6 +84,8 @@ def editing_contexts() -> Iterator[Contexts]:
             yield contexts
             write_atomic(path, json.dumps(asdict(contexts), indent=2) + "\n")
     except OSError as error:
+        if error.errno in DISK_FULL:
+            raise CommandError(explain_file_error(error, path)) from None
         raise CommandError(
             f"{path}: cannot save the contexts ({error.strerror}); set XDG_CONFIG_HOME to a "
             "writable directory"

@@ -1,11 +1,15 @@
-"""Reads files given on the command line, reporting failures as CommandError."""
+"""Reads and writes files given on the command line, reporting failures as CommandError."""
 
+import os
+import stat
 import sys
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
 from smartgw.base.documents import load_toml
-from smartgw.client.errors import CommandError
+from smartgw.client.errors import CommandError, explain_file_error
+from smartgw_hosts.files import open_atomic
 from smartgw_hosts.protocol.strict_json import parse_object
 from smartgw_hosts.text import MAX_BYTES, read_text
 
@@ -22,6 +26,22 @@ def read_file(name: str | Path, max_bytes: int = MAX_BYTES, *, one_line: bool = 
     except (OSError, ValueError) as error:
         reason = getattr(error, "strerror", None) or error
         raise CommandError(f"{'standard input' if is_stdin else name}: {reason}") from None
+
+
+def write_file(path: Path, content: bytes) -> None:
+    """Write a file, which keeps its old content if that fails. Raises CommandError."""
+    try:
+        if not path.is_file():  # a device or a pipe, or else there is nothing to lose
+            path.write_bytes(content)
+            return
+        old = path.stat()
+        with open_atomic(path.resolve(), mode=stat.S_IMODE(old.st_mode), random_name=True) as file:
+            if sys.platform != "win32":
+                with suppress(PermissionError):  # only root can give a file away
+                    os.fchown(file.fileno(), old.st_uid, old.st_gid)
+            file.write(content)
+    except OSError as error:
+        raise CommandError(explain_file_error(error, path)) from None
 
 
 def is_toml(name: str, text: str) -> bool:

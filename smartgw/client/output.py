@@ -13,6 +13,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, TextIO
 
 from smartgw.base.redaction import hide_secrets
+from smartgw.client.errors import CommandError
 
 WIDTH = 80
 """The width of help texts, and of a terminal that does not report its size."""
@@ -78,9 +79,26 @@ def print_result(
     return 1 if failed else 0
 
 
-def print_secret(args: argparse.Namespace, value: object, secret: str, notes: Iterable[str]) -> int:
-    """Like `print_result`, but the notes go to stderr, so that the secret can be redirected."""
-    print(json.dumps(value) if args.json else secret, flush=True)
+def print_secret(
+    args: argparse.Namespace,
+    value: object,
+    secret: str,
+    notes: Iterable[str],
+    *,
+    if_lost: str = "Delete or revoke what this command has created, and then repeat it",
+) -> int:
+    """Like `print_result`, but the notes go to stderr, so that the secret can be redirected.
+
+    Raises:
+        CommandError: The secret cannot be written. The message ends with `if_lost`.
+    """
+    try:
+        print(json.dumps(value) if args.json else secret, flush=True)
+    except OSError as error:
+        raise CommandError(
+            f"the change was made, but its secret cannot be written to the output "
+            f"({error.strerror}) or shown again. {if_lost}"
+        ) from None
     report(() if args.json else notes, sys.stderr)
     return 0
 

@@ -43,7 +43,7 @@ DISK_FULL = ProblemType(
         "Traffic is not affected, but a restart while NATS is down would use outdated state. If "
         "NATS uses the same disk, changes may be rejected."
     ),
-    next="If the disk of {gateway} is full, free up space. Writes then resume by themselves.",
+    next="Free up disk space on {gateway}, or make the disk writable. Writes resume by themselves.",
     symptom=True,
 )
 HOSTNAME_CONFLICT = ProblemType(

@@ -448,7 +448,7 @@ class JetStreamStore:
             if isinstance(error, JetStreamError) and error.code == _INCOMPLETE_BATCH:
                 self._dropped_batches.append(time.monotonic())
             if self._is_disk_full():  # NATS only times out
-                reason = f"the gateway's disk is full ({reason})"
+                reason = f"the gateway's disk is full, so free up space on its machine ({reason})"
             raise StateUnavailable(reason, sent=progress.sent) from None
         self._write_error = ""
         self._is_storage_suspect = False

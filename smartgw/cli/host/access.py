@@ -110,7 +110,7 @@ async def report_started(host: Host, url: str) -> None:
     notify.send(f"STATUS={STARTED_STATUS}")
     levels = await access_levels(host, host.apps)
     first = host.apps[0]
-    with suppress(BrokenPipeError):  # the app is served even if nobody reads the output
+    with suppress(OSError):  # the app is served even if the output is closed or its disk is full
         for app, level in () if host.options.json else levels.items():
             print(describe(app, level, host.options.to), file=sys.stderr, flush=True)
         if url:

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from smartgw.cli.host.options import Direct, Host, Options
-from smartgw.client.errors import CommandError
+from smartgw.client.errors import CommandError, explain_file_error
 from smartgw.client.output import print_error
 from smartgw_hosts import keyfile
 from smartgw_hosts.joining.identity import adopt_identity, ensure_identity
@@ -104,7 +104,8 @@ def with_identity(options: Options, token: JoinToken) -> Options:
     except keyfile.KeyFileError as error:
         raise CommandError(str(error)) from None
     except OSError as error:
-        raise CommandError(f"{error.filename}: {error.strerror}; use --key FILE") from None
+        text = explain_file_error(error, "the host's key")
+        raise CommandError(f"{text}. To keep the key elsewhere, use --key FILE") from None
     return replace(options, join=join, cluster=token.cluster, key=key_file, id=host_id)
 
 

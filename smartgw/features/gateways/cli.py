@@ -137,7 +137,8 @@ def _rotate(args: argparse.Namespace) -> int:
             f"{result['rotating_until']}."
         ),
     ]
-    return print_secret(args, result, result["token"], lines)
+    if_lost = f"Rotate again. The previous token stays valid until {result['rotating_until']}"
+    return print_secret(args, result, result["token"], lines, if_lost=if_lost)
 
 
 def _remove(args: argparse.Namespace) -> int:

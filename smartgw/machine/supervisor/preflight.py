@@ -74,6 +74,8 @@ def _check_directory(directory: MachineDirectory) -> Iterator[str]:
             f"most {MAX_DIRECTORY_BYTES} characters"
         )
     existing = next(path for path in (root, *root.parents) if os.path.exists(path))
+    if os.statvfs(existing).f_flag & os.ST_RDONLY:
+        raise CommandError(f"{existing} is on a read-only file system; choose another directory")
     if not (existing.is_dir() and os.access(existing, os.R_OK | os.W_OK | os.X_OK)):
         raise CommandError(
             f"{existing} is not a directory that you can write to; use sudo, or choose another "
@@ -96,7 +98,8 @@ def _check_directory(directory: MachineDirectory) -> Iterator[str]:
     free = shutil.disk_usage(existing).free
     message = f"only {free >> 20:,} MiB are free in {existing}"
     if free < _MIN_FREE_BYTES:
-        raise CommandError(f"{message}; free up space, or choose another directory")
+        needed = f"{_MIN_FREE_BYTES >> 20:,} MiB"
+        raise CommandError(f"{message}; free up at least {needed}, or choose another directory")
     if free < _RECOMMENDED_FREE_BYTES:
         yield f"{message}; changes will fail if the disk fills up"
 

@@ -108,11 +108,18 @@ def test_a_closed_pipe_causes_no_traceback() -> None:
         assert "Traceback" not in process.stderr.read()
 
 
-@pytest.mark.parametrize("unbuffered", ["", "1"])
-def test_output_to_a_full_disk_is_an_error_with_advice(unbuffered: str) -> None:
+@pytest.mark.parametrize(
+    ("argument", "program", "unbuffered"),
+    [
+        ("version", "smartgw version", ""),
+        ("version", "smartgw version", "1"),
+        ("-h", "smartgw", ""),
+    ],
+)
+def test_output_to_a_full_disk_is_an_error(argument: str, program: str, unbuffered: str) -> None:
     with open("/dev/full", "w") as full:
         result = subprocess.run(
-            [sys.executable, "-m", "smartgw", "version"],
+            [sys.executable, "-m", "smartgw", argument],
             env={**os.environ, "PYTHONUNBUFFERED": unbuffered},
             stdout=full,
             stderr=subprocess.PIPE,
@@ -121,8 +128,8 @@ def test_output_to_a_full_disk_is_an_error_with_advice(unbuffered: str) -> None:
         )
     assert result.returncode == 1
     assert result.stderr == (
-        "smartgw version: input or output failed: No space left on device; "
-        "free up disk space, and run this command again\n"
+        f"{program}: cannot write the output: No space left on device. The command may have "
+        "taken effect, so check before you repeat it\n"
     )
 
 

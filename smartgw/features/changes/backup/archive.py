@@ -21,7 +21,7 @@ from typing import Any, Final, cast
 
 from smartgw.base.data_format import DATA_FORMAT, incompatible
 from smartgw.base.encryption import Encryptor, sealed_by
-from smartgw.client.errors import CommandError
+from smartgw.client.errors import CommandError, explain_file_error
 from smartgw.features.certificates.data import records as certificate_records
 from smartgw.features.changes.backup import envelope
 from smartgw.features.gateways.local.backup_key import BackupKey, Recipient
@@ -140,7 +140,7 @@ def write_backup(
             if _decrypt(Path(file.name), encryptor) != backup.content:
                 raise BackupError(f"{path} was not written: the data read back differs")
     except OSError as error:
-        raise BackupError(f"cannot write {path}: {error.strerror}") from None
+        raise BackupError(f"cannot write {explain_file_error(error, path)}") from None
 
 
 def _may_have_state(path: Path, encryptor: Encryptor) -> bool:

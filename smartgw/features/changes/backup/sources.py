@@ -93,6 +93,8 @@ def from_gateway(kind: BucketKind, settings: Settings) -> BucketSnapshot:
                 *files.read_files(), settings.cluster, *files.trusted_keys()
             )
     except (OSError, sqlite3.Error, SnapshotRefused, KeyFileError) as error:
+        if isinstance(error, sqlite3.OperationalError):  # even reading needs a file for locks
+            advice = "If the disk is full, free up space. Otherwise, use another machine"
         raise BackupError(
             f"cannot read the copy of the {kind.label} bucket in {directory}: {error}. {advice}"
         ) from None

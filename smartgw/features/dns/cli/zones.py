@@ -14,7 +14,7 @@ from smartgw.base.wording import pluralize
 from smartgw.client.client import ApiClient, ApiResponse, action, connect, response_body, segment
 from smartgw.client.durations import duration_option
 from smartgw.client.errors import CommandError
-from smartgw.client.files import MAX_DOCUMENT_BYTES, read_file
+from smartgw.client.files import MAX_DOCUMENT_BYTES, read_file, write_file
 from smartgw.client.names import already_exists
 from smartgw.client.output import (
     print_lines,
@@ -216,13 +216,10 @@ def _export(args: argparse.Namespace) -> int:
     api = connect(args)
     path = f"{_path(args.zone)}/file"
     text = api.download(path, MASTER, name=_dotted(args.zone))
-    try:
-        if args.output is not None:
-            args.output.write_bytes(text)
-        else:
-            sys.stdout.write(text.decode())
-    except OSError as error:
-        raise CommandError(f"{args.output}: {error.strerror}") from None
+    if args.output is None:
+        sys.stdout.write(text.decode())
+    else:
+        write_file(args.output, text)
     return 0
 
 

@@ -71,7 +71,8 @@ def _rotate(args: argparse.Namespace) -> int:
     body = {} if args.overlap is None else {"overlap": args.overlap}
     key: CreatedKey = api.post(f"{KEYS.item_path(api, args.name)}/rotate", body, name=args.name)
     until = f"The previous secret is valid until {key['rotating_until']}."
-    return print_secret(args, key, key["key"], [*_notes(key), until])
+    if_lost = f"{until} Rotating again would end it at once, so give its users a new key instead"
+    return print_secret(args, key, key["key"], [*_notes(key), until], if_lost=if_lost)
 
 
 def _notes(key: CreatedKey) -> Iterator[str]:

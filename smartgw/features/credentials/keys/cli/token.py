@@ -9,7 +9,7 @@ from typing import Any
 
 from smartgw.base.permissions import Permission, Permissions
 from smartgw.client.durations import parse_duration
-from smartgw.client.errors import CommandError
+from smartgw.client.errors import CommandError, explain_file_error
 from smartgw.client.output import print_result
 from smartgw.client.parser import JSON, Command, argument, argument_type
 from smartgw_hosts import keyfile
@@ -68,7 +68,7 @@ def _write_key_set(args: argparse.Namespace, key: PublicKey, issuer: str, audien
     try:
         write_atomic(path, key_set([key]), mode=0o644)
     except OSError as error:
-        raise CommandError(f"{path}: cannot write the file ({error.strerror})") from None
+        raise CommandError(explain_file_error(error, path)) from None
     values: dict[str, Any] = {
         "issuer": issuer,
         "audience": audience,
