@@ -1,15 +1,12 @@
 """Reads and writes files given on the command line, reporting failures as CommandError."""
 
 import os
-import stat
 import sys
-from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
 from smartgw.base.documents import load_toml
 from smartgw.client.errors import CommandError, explain_file_error
-from smartgw_hosts.files import open_atomic
 from smartgw_hosts.protocol.strict_json import parse_object
 from smartgw_hosts.text import MAX_BYTES, read_text
 
@@ -29,19 +26,31 @@ def read_file(name: str | Path, max_bytes: int = MAX_BYTES, *, one_line: bool = 
 
 
 def write_file(path: Path, content: bytes) -> None:
-    """Write a file, which keeps its old content if that fails. Raises CommandError."""
+    """Write a file, which keeps its old content if the disk is full. Raises CommandError.
+
+    It is written in place, because a rename would lose its owner, its links or its mount.
+    """
     try:
-        if not path.is_file():  # a device or a pipe, or else there is nothing to lose
+        if path.is_file():
+            _grow(path, len(content))
+            with path.open("r+b") as file:
+                file.write(content)
+                file.truncate()
+        else:
             path.write_bytes(content)
-            return
-        old = path.stat()
-        with open_atomic(path.resolve(), mode=stat.S_IMODE(old.st_mode), random_name=True) as file:
-            if sys.platform != "win32":
-                with suppress(PermissionError):  # only root can give a file away
-                    os.fchown(file.fileno(), old.st_uid, old.st_gid)
-            file.write(content)
     except OSError as error:
         raise CommandError(explain_file_error(error, path)) from None
+
+
+def _grow(path: Path, size: int) -> None:
+    """Claim the space for `size` bytes, or else leave the file as it was."""
+    old_size = path.stat().st_size
+    try:
+        with path.open("ab") as file:
+            file.write(bytes(max(0, size - old_size)))
+    except OSError:
+        os.truncate(path, old_size)
+        raise
 
 
 def is_toml(name: str, text: str) -> bool:

@@ -71,7 +71,10 @@ def _rotate(args: argparse.Namespace) -> int:
     body = {} if args.overlap is None else {"overlap": args.overlap}
     key: CreatedKey = api.post(f"{KEYS.item_path(api, args.name)}/rotate", body, name=args.name)
     until = f"The previous secret is valid until {key['rotating_until']}."
-    if_lost = f"{until} Rotating again would end it at once, so give its users a new key instead"
+    if_lost = (
+        f"{until} Rotating again would end any overlap, so give its users a new key, and then "
+        f"run: smartgw api-keys revoke {key['id']}"
+    )
     return print_secret(args, key, key["key"], [*_notes(key), until], if_lost=if_lost)
 
 

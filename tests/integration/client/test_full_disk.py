@@ -2,7 +2,8 @@
 
 import argparse
 import errno
-import os
+import subprocess
+import sys
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -15,23 +16,28 @@ from smartgw.client.output import print_secret
 FULL = errno.ENOSPC, "No space left on device"
 
 
-def test_a_failed_write_keeps_the_previous_file(tmp_path, monkeypatch):
+def test_a_write_that_does_not_fit_keeps_the_previous_file(tmp_path):
     path = tmp_path / "example.zone"
     write_file(path, b"old")
-    monkeypatch.setattr(os, "fsync", Mock(side_effect=OSError(*FULL)))
-    with pytest.raises(CommandError, match=f"{path}: No space left on device; free up disk space"):
-        write_file(path, b"new")
-    assert [(file, file.read_bytes()) for file in tmp_path.iterdir()] == [(path, b"old")]
+    program = f"""
+import pathlib, resource
+from smartgw.client.files import write_file
+resource.setrlimit(resource.RLIMIT_FSIZE, (10, 10))
+write_file(pathlib.Path({str(path)!r}), b"new" * 10)
+"""
+    result = subprocess.run([sys.executable, "-Bc", program], capture_output=True, text=True)
+    assert f"CommandError: {path}: File too large" in result.stderr
+    assert path.read_bytes() == b"old"
 
 
-def test_a_write_keeps_a_link_and_the_permissions(tmp_path):
+@pytest.mark.parametrize("content", [b"", b"n", b"new and longer"])
+def test_a_write_keeps_links_and_permissions(tmp_path, content):
     path, link = tmp_path / "example.zone", tmp_path / "link"
     path.write_bytes(b"old")
     path.chmod(0o640)
-    link.symlink_to(path)
-    write_file(link, b"new")
-    assert link.is_symlink()
-    assert (path.read_bytes(), path.stat().st_mode & 0o777) == (b"new", 0o640)
+    link.hardlink_to(path)
+    write_file(link, content)
+    assert (path.read_bytes(), path.stat().st_mode & 0o777) == (content, 0o640)
 
 
 def test_a_device_is_written_in_place():
