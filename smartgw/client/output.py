@@ -10,6 +10,7 @@ import re
 import sys
 import textwrap
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from typing import Any, TextIO
 
 from smartgw.base.redaction import hide_secrets
@@ -105,7 +106,8 @@ def print_secret(
 
 def print_error(program: str, text: str) -> None:
     """Print an error message to stderr, without the secrets that it may quote."""
-    report(f"{program}: {hide_secrets(text)}".splitlines(), sys.stderr)
+    with suppress(OSError):  # a warning that cannot be logged must not stop a gateway
+        report(f"{program}: {hide_secrets(text)}".splitlines(), sys.stderr)
 
 
 def report(lines: Iterable[str], file: TextIO) -> None:

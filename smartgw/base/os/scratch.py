@@ -31,7 +31,7 @@ class ScratchFolder(contextlib.AbstractContextManager["ScratchFolder"]):
     """
 
     def __init__(self, parent: Path | None = None) -> None:
-        parent_dir = parent or Path(tempfile.gettempdir())
+        parent_dir = parent or _temporary_directory()
         remove_abandoned(parent_dir)
         self.path = Path(tempfile.mkdtemp(prefix=PREFIX, dir=parent_dir))
         temp_path = self.path / f"{_LOCK}.new"
@@ -74,13 +74,20 @@ def remove_abandoned(parent: Path) -> None:
 def folders_in_use(users: Collection[int]) -> list[Path]:
     """Return the private directories of these users' running processes."""
     folders = []
-    for path in Path(tempfile.gettempdir()).glob(f"{PREFIX}*"):
+    for path in _temporary_directory().glob(f"{PREFIX}*"):
         with contextlib.suppress(OSError):
             status = path.lstat()
             private = stat.S_ISDIR(status.st_mode) and not status.st_mode & 0o077
             if private and status.st_uid in users and not _is_abandoned(path, status.st_mtime):
                 folders.append(path)
     return folders
+
+
+def _temporary_directory() -> Path:
+    try:
+        return Path(tempfile.gettempdir())
+    except FileNotFoundError:  # all candidates are full, so use memory
+        return Path("/dev/shm")
 
 
 def _is_abandoned(path: Path, mtime: float) -> bool:

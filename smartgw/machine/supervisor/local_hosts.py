@@ -98,7 +98,7 @@ class LocalHostsStep:
         self._gateway_url = ""
 
     async def reconcile(self, machine: LocalMachine) -> None:
-        if machine.api.token is None:
+        if machine.api.token is None and not machine.is_serving:
             return  # a host that started before the gateway would back off
         hosts = LocalHost.load_all(machine.directory)
         if hosts and time.monotonic() > self._next_check:

@@ -268,6 +268,7 @@ class Supervisor:
             directory=self._directory,
             membership=overrides.with_removals(self._addresses.membership),
             unstored_removals=overrides.unstored_removals(self._addresses.membership),
+            is_serving=self._services.gateway.started,
             address_lost=self._addresses.lost,
             record=record,
             services=self._services,

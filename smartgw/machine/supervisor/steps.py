@@ -43,6 +43,8 @@ class LocalMachine:
     Attributes:
         record: This machine's record in `membership`.
         api: The local gateway's API with operator credentials. The gateway may not be running.
+        is_serving: Whether the gateway has begun to serve. On a full disk, `api` may still lack
+            its token.
         address_lost: Whether no interface has the address in `record`.
         unstored_removals: The IDs of the machines that `membership` shows as removed, although
             they are still active in the shared state.
@@ -55,6 +57,7 @@ class LocalMachine:
     record: Machine
     services: SupervisedServices
     api: ApiEndpoint
+    is_serving: bool = False
     address_lost: bool = False
     unstored_removals: frozenset[str] = frozenset()
     keep_awake: Callable[[], None] = lambda: None

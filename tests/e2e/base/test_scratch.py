@@ -9,10 +9,11 @@ import sys
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
-from smartgw.base.os.scratch import PREFIX, ScratchFolder
+from smartgw.base.os.scratch import PREFIX, ScratchFolder, folders_in_use
 from tests.support.gateways.gateway import Cluster, Gateway, wait_until
 
 _CREATE_FOLDER_SCRIPT = """
@@ -131,3 +132,12 @@ def test_repeated_kills_do_not_accumulate_files(isolated_gateway: IsolatedTempGa
         assert len(list(isolated_gateway.temporary.iterdir())) == folders
     isolated_gateway.terminate()
     assert list(isolated_gateway.temporary.iterdir()) == []
+
+
+def test_memory_is_used_if_every_temporary_directory_is_full(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(tempfile, "gettempdir", Mock(side_effect=FileNotFoundError))
+    with ScratchFolder() as folder:
+        assert folder.path.parent == Path("/dev/shm")
+        assert folder.path in folders_in_use([os.geteuid()])

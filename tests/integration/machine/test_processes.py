@@ -270,6 +270,21 @@ async def test_a_local_host_keeps_serving_while_the_one_for_a_new_url_starts(
         await machine.services.stop_servers()
 
 
+@pytest.mark.parametrize("is_serving", [False, True])
+async def test_a_local_host_waits_for_the_gateway_but_not_for_its_token(
+    monkeypatch: pytest.MonkeyPatch, is_serving: bool
+) -> None:
+    machine = Mock(api=Mock(token=None), is_serving=is_serving, services=AsyncMock())
+    host = local_hosts.LocalHost(id="shop-1", app="shop", url="url", token_id="t", digest="")
+    monkeypatch.setattr(local_hosts.LocalHost, "load_all", lambda _: {"shop": host})
+    monkeypatch.setattr(local_hosts.LocalHost, "check_credentials", Mock())
+    monkeypatch.setattr(local_hosts, "_command", Mock())
+    monkeypatch.setattr(local_hosts, "ApiClient", Mock())
+    monkeypatch.setattr(local_hosts, "join_token_ids", Mock(side_effect=CommandError("401")))
+    await local_hosts.LocalHostsStep().reconcile(machine)
+    assert machine.services.ensure.called == is_serving
+
+
 def test_a_full_log_is_rotated_under_its_writer(tmp_path: Path) -> None:
     log = tmp_path / "gateway.log"
     with log.open("ab", buffering=0) as writer:
