@@ -20,6 +20,7 @@ PREFIX: Final = "smartgw-run-"
 ENDPOINT_FILE: Final = "endpoint"
 """The file from which CLI commands read the internal listener's address and the installation id."""
 _LOCK: Final = "lock"
+_MEMORY: Final = Path("/dev/shm")
 _CREATION_GRACE_SECONDS: Final = 60.0
 """A directory that has no lock file after this long was abandoned while it was being created."""
 
@@ -86,8 +87,8 @@ def folders_in_use(users: Collection[int]) -> list[Path]:
 def _temporary_directory() -> Path:
     try:
         return Path(tempfile.gettempdir())
-    except FileNotFoundError:  # all candidates are full, so use memory
-        return Path("/dev/shm")
+    except FileNotFoundError:  # all candidates are full
+        return _MEMORY
 
 
 def _is_abandoned(path: Path, mtime: float) -> bool:

@@ -135,9 +135,10 @@ def test_repeated_kills_do_not_accumulate_files(isolated_gateway: IsolatedTempGa
 
 
 def test_memory_is_used_if_every_temporary_directory_is_full(
-    monkeypatch: pytest.MonkeyPatch,
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(tempfile, "gettempdir", Mock(side_effect=FileNotFoundError))
+    monkeypatch.setattr("smartgw.base.os.scratch._MEMORY", tmp_path)
     with ScratchFolder() as folder:
-        assert folder.path.parent == Path("/dev/shm")
+        assert folder.path.parent == tmp_path
         assert folder.path in folders_in_use([os.geteuid()])

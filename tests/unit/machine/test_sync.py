@@ -1,12 +1,11 @@
 """When a supervisor adopts a membership, stores its own, or stops."""
 
-import asyncio
 from dataclasses import fields, replace
 from pathlib import Path
 
 import pytest
 
-from smartgw.client.client import ApiEndpoint
+from smartgw.client.client import ApiEndpoint, Unreachable
 from smartgw.client.errors import CommandError
 from smartgw.features.gateways import service
 from smartgw.features.gateways.local.directory import MachineDirectory
@@ -106,11 +105,17 @@ def test_a_record_of_a_newer_version_is_not_mistaken_for_a_removal() -> None:
     assert not service.has_unreadable_records(ConfigState())
 
 
-async def test_a_machine_stays_ready_during_a_poll(tmp_path: Path) -> None:
+async def test_a_machine_stays_ready_during_a_poll(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     sync = MembershipSync(MachineDirectory(tmp_path), LOCAL.id, SAVED)
     sync.live = True
-    poll = asyncio.create_task(sync.poll(ApiEndpoint("127.0.0.1:1")))
-    await asyncio.sleep(0)
-    during = sync.live
-    await poll
-    assert (during, sync.live) == (True, False)
+    during = []
+
+    def fail(*_: object) -> None:
+        during.append(sync.live)
+        raise Unreachable("connection refused")
+
+    monkeypatch.setattr("smartgw.machine.supervisor.sync.send_api_request", fail)
+    await sync.poll(ApiEndpoint("127.0.0.1:1"))
+    assert (during, sync.live) == ([True], False)
