@@ -30,6 +30,7 @@ from smartgw.machine.supervisor.valkey.links import Links
 from smartgw.proxy.limits.budget_counters import BudgetCounters
 from smartgw.proxy.limits.budgets import Budget, Charged
 from smartgw.proxy.limits.meter import Meter
+from smartgw.proxy.limits.redis_client import ReplyStream
 from smartgw.proxy.limits.redis_connection import StoreError
 from smartgw.proxy.limits.redis_discovery import RedisAddress, RedisTarget
 from smartgw.proxy.limits.shared_counters import SharedCounters
@@ -363,6 +364,27 @@ async def test_closing_the_listener_during_an_accept_leaks_no_socket(site: Site)
             with contextlib.suppress(ConnectionError):
                 async with asyncio.timeout(WAIT_TIMEOUT):
                     assert await asyncio.get_running_loop().sock_recv(client, 1) == b""
+
+
+async def test_a_dial_canceled_right_after_its_handshake_leaks_no_socket(site: Site) -> None:
+    _, second = [await site.join(name) for name in "ab"]
+    await until(lambda: second.primary == "a")
+    await second.power_off()
+    links = Links(second.directory, second.id)
+    await links.update(site.membership.machines)
+    sockets = []
+
+    class Canceled(ReplyStream):
+        def connection_made(self, transport: asyncio.BaseTransport) -> None:
+            super().connection_made(transport)
+            sockets.append(transport.get_extra_info("socket"))
+            asyncio.get_running_loop()._remove_reader(sockets[0].fileno())  # as if the peer hung
+            dial.cancel()
+
+    dial = asyncio.create_task(links._dial("a", Canceled))
+    await asyncio.wait([dial])
+    await links.close()
+    assert [sock.fileno() for sock in sockets] == [-1]
 
 
 async def test_a_canceled_update_leaves_no_listener(site: Site) -> None:

@@ -29,6 +29,8 @@ if TYPE_CHECKING:
     from smartgw.machine.supervisor.valkey.tls_listener import TlsListener
 
 CONNECT_SECONDS: Final = 2.0
+_SHUTDOWN_SECONDS: Final = 0.01
+"""Links are aborted, except that asyncio shuts TLS down if a dial is canceled as it completes."""
 _CHUNK_BYTES: Final = 65_536
 
 _Stream = tuple[asyncio.StreamReader, asyncio.StreamWriter]
@@ -122,6 +124,7 @@ class Links:
         if self._gateway_listener is not None:
             await stop_listening(self._gateway_listener)
         await cancel_and_wait(*self._incoming, *self._outgoing)
+        await asyncio.sleep(_SHUTDOWN_SECONDS)  # the event loop may be closed next
 
     async def _dial(
         self, machine_id: str, protocol: type[ReplyStream]
@@ -132,7 +135,10 @@ class Links:
                 path = str(self._directory.valkey_socket)
                 return await loop.create_unix_connection(protocol, path)
             transport, stream = await loop.create_connection(
-                protocol, *self._address(machine_id), ssl=self._client_context
+                protocol,
+                *self._address(machine_id),
+                ssl=self._client_context,
+                ssl_shutdown_timeout=_SHUTDOWN_SECONDS,
             )
         self._verify(transport, machine_id)
         return transport, stream
@@ -159,7 +165,11 @@ class Links:
         primary = self._primary or ""
         if primary == self._machine_id:
             return await asyncio.open_unix_connection(self._directory.valkey_socket)
-        stream = await asyncio.open_connection(*self._address(primary), ssl=self._client_context)
+        stream = await asyncio.open_connection(
+            *self._address(primary),
+            ssl=self._client_context,
+            ssl_shutdown_timeout=_SHUTDOWN_SECONDS,
+        )
         self._verify(stream[1].transport, primary)
         return stream
 
