@@ -28,18 +28,21 @@ def read_file(name: str | Path, max_bytes: int = MAX_BYTES, *, one_line: bool = 
 def write_file(path: Path, content: bytes) -> None:
     """Write a file, which keeps its old content if the disk is full. Raises CommandError.
 
-    It is written in place, because a rename would lose its owner, its links or its mount.
+    It is written in place, because a rename would lose its owner, its links or its mount. On a
+    copy-on-write file system, even that needs space.
     """
+    damage = ""
     try:
         if path.is_file():
             _grow(path, len(content))
             with path.open("r+b") as file:
+                damage = ". The file may be partly overwritten"
                 file.write(content)
                 file.truncate()
         else:
             path.write_bytes(content)
     except OSError as error:
-        raise CommandError(explain_file_error(error, path)) from None
+        raise CommandError(explain_file_error(error, path) + damage) from None
 
 
 def _grow(path: Path, size: int) -> None:

@@ -16,9 +16,10 @@ from smartgw.client.output import print_secret
 FULL = errno.ENOSPC, "No space left on device"
 
 
-def test_a_write_that_does_not_fit_keeps_the_previous_file(tmp_path):
+@pytest.mark.parametrize(("old", "is_kept"), [(b"old", True), (b"old" * 20, False)])
+def test_a_failed_write_keeps_the_previous_file_or_says_that_it_has_not(tmp_path, old, is_kept):
     path = tmp_path / "example.zone"
-    write_file(path, b"old")
+    write_file(path, old)
     program = f"""
 import pathlib, resource
 from smartgw.client.files import write_file
@@ -27,7 +28,8 @@ write_file(pathlib.Path({str(path)!r}), b"new" * 10)
 """
     result = subprocess.run([sys.executable, "-Bc", program], capture_output=True, text=True)
     assert f"CommandError: {path}: File too large" in result.stderr
-    assert path.read_bytes() == b"old"
+    assert (path.read_bytes() == old) == is_kept
+    assert ("partly overwritten" in result.stderr.splitlines()[-1]) != is_kept
 
 
 @pytest.mark.parametrize("content", [b"", b"n", b"new and longer"])
