@@ -267,6 +267,21 @@ async def test_a_single_machine_keeps_its_budgets_when_valkey_crashes(site: Site
     await until_used(node.gateway, 7)
 
 
+@pytest.mark.parametrize("can_save", [True, False])
+async def test_valkey_saves_before_it_stops_but_stops_even_if_it_cannot(
+    site: Site, monkeypatch: pytest.MonkeyPatch, can_save: bool
+) -> None:
+    monkeypatch.setattr(step, "COPY_SECONDS", 3_600.0)
+    node = await site.join("a")
+    assert await charge(node.gateway, 7) == 7
+    if not can_save:
+        (node.directory.data / "valkey" / "dump.rdb").mkdir()
+    async with asyncio.timeout(WAIT_TIMEOUT):
+        await node.processes.stop(step.VALKEY)
+    if can_save:
+        await until_used(node.gateway, 7)
+
+
 async def test_the_relay_works_while_the_supervisors_are_blocked(site: Site) -> None:
     """A blocking client stops this event loop, as a write to a stalled disk would."""
     first, second, third = [await site.join(f"gw-{number}") for number in (1, 2, 3)]

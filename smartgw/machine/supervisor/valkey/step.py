@@ -56,6 +56,7 @@ def valkey_command(program: str, socket: Path, folder: Path, *, save_seconds: in
         "hz": "2",  # background tasks per second; the default of 10 is most of the idle cost
         "save": f"{save_seconds} 1",
         "stop-writes-on-bgsave-error": "no",  # a full disk must not stop the counting
+        "shutdown-on-sigterm": "force",  # nor delay a restart
         "appendonly": "no",
         "maxmemory": f"{MEMORY_MIB}mb",
         "maxmemory-policy": "noeviction",
