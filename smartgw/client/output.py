@@ -97,8 +97,8 @@ def print_secret(
         print(json.dumps(value) if args.json else secret, flush=True)
     except OSError as error:
         raise CommandError(
-            f"the change was made, but its secret cannot be written to the output "
-            f"({error.strerror}) or shown again. {if_lost}"
+            f"the change was made, but the new secret could not be printed ({error.strerror}) "
+            f"and cannot be recovered. {if_lost}"
         ) from None
     report(() if args.json else notes, sys.stderr)
     return 0

@@ -72,8 +72,9 @@ def _rotate(args: argparse.Namespace) -> int:
     key: CreatedKey = api.post(f"{KEYS.item_path(api, args.name)}/rotate", body, name=args.name)
     until = f"The previous secret is valid until {key['rotating_until']}."
     if_lost = (
-        f"{until} Rotating again would end any overlap, so give its users a new key, and then "
-        f"run: smartgw api-keys revoke {key['id']}"
+        f"The previous secret's overlap ends at {key['rotating_until']}, or when you rotate again. "
+        "Create a key with the same options (smartgw api-keys create), switch the clients to it, "
+        f"and then run: smartgw api-keys revoke {key['id']}"
     )
     return print_secret(args, key, key["key"], [*_notes(key), until], if_lost=if_lost)
 
