@@ -83,8 +83,7 @@ class Entitlements:
         # Skip tenant records, because they add no usage and a change can contain a thousand of
         # them.
         counted = {key: record for key, record in change.items() if kind_of(key) != TENANTS}
-        for name in sorted(tenants_touched(desired, counted)):
-            self._check_quotas(desired, change, _tenant_after(desired, change, name))
+        self._check_quotas(desired, change, tenants_touched(desired, counted))
         for app_id in sorted(apps_with_new_rules):
             tenant_id = app_tenant(after, app_id)
             _check_rules(after, tenant_id, rules_key(app_id), get_rules(after, app_id))
@@ -98,13 +97,18 @@ class Entitlements:
         ):
             _check_expansion(after, app_id)
 
-    def _check_quotas(self, desired: ConfigState, change: StateChange, tenant: Tenant) -> None:
-        if not (enforced := enforced_quotas(tenant)):
+    def _check_quotas(self, desired: ConfigState, change: StateChange, names: set[str]) -> None:
+        tenants = (_tenant_after(desired, change, name) for name in sorted(names))
+        if not (limited := [*filter(enforced_quotas, tenants)]):
             return
-        pending = self._pending(desired, tenant.tenant)
-        for quota, before, after in self._ledger.growth(desired, tenant.tenant, change, pending):
-            if quota in enforced and after > tenant.limit(quota):
-                raise QuotaExceeded(tenant, quota, usage=before, needed=after)
+        deltas = self._ledger.deltas(desired, change)
+        for tenant in limited:
+            name, enforced = tenant.tenant, enforced_quotas(tenant)
+            pending = self._pending(desired, name)
+            growth = self._ledger.growth(desired, name, change, deltas[name], pending)
+            for quota, before, after in growth:
+                if quota in enforced and after > tenant.limit(quota):
+                    raise QuotaExceeded(tenant, quota, usage=before, needed=after)
 
     def _check_unused(self, desired: ConfigState, record: Secret | Tenant) -> None:
         if isinstance(record, Secret):

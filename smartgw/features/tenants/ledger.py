@@ -192,19 +192,27 @@ class Ledger:
         usage[Quota.MEMORY_BYTES] = _memory(account).total
         return usage
 
+    def deltas(self, desired: ConfigState, change: StateChange) -> defaultdict[str, Account]:
+        """Return the effect of a change on each account. Amounts may be negative."""
+        deltas: defaultdict[str, Account] = defaultdict(Counter)
+        for _ in self.add_deltas(desired, change, deltas):
+            pass
+        return deltas
+
     def growth(
         self,
         desired: ConfigState,
         tenant: str,
         change: StateChange,
-        pending: Iterable[StateChange] = (),
+        delta: Account,
+        pending: Iterable[StateChange],
     ) -> list[Growth]:
         """Return the quotas for which a change increases usage. `pending` is as in `usage`.
 
+        `delta` is the tenant's entry in `deltas`, which the caller computes once for all tenants.
         Memory is left out, because `MemoryBudget` checks it.
         """
         self._update(desired)
-        delta = self._delta(tenant, change)
         if not +delta:
             return []
         before = self._account_of(tenant) + self._reserved(tenant, _without(pending, change))
@@ -283,19 +291,12 @@ class Ledger:
             yield
         self._desired = desired
 
-    def _delta(self, tenant: str, change: StateChange) -> Account:
-        """Return the effect of a change on a tenant's account. Amounts may be negative."""
-        deltas: defaultdict[str, Account] = defaultdict(Counter)
-        for _ in self.add_deltas(self._desired, change, deltas):
-            pass
-        return deltas[tenant]
-
     def _reserved(self, tenant: str, pending: Iterable[StateChange]) -> Account:
         """Return the usage reserved by rollouts.
 
         Reductions are ignored, because a rollout may still be aborted.
         """
-        return sum((+self._delta(tenant, change) for change in pending), Counter())
+        return sum((+self.deltas(self._desired, change)[tenant] for change in pending), Counter())
 
     def _apply_cost(self, tenant: str, cost: Account, sign: int) -> None:
         account = self._accounts[tenant]
