@@ -39,8 +39,9 @@ class PersistentMap[K, V]:
         return self._count
 
     def __iter__(self) -> Iterator[K]:
-        for shard in filter(None, self._parts):
-            yield from shard
+        if self._count:  # even an empty mapping has thousands of shards
+            for shard in filter(None, self._parts):
+                yield from shard
 
     def items(self) -> Iterator[tuple[K, V]]:
         """Yield all keys and values in arbitrary order."""

@@ -130,11 +130,11 @@ def check_later_facts(desired: ConfigState, rollout_id: str, pinned: Pinned) -> 
             )
 
 
-def pending_changes(desired: ConfigState, tenant: str) -> Iterator[StateChange]:
-    """Yield the changes of the rollouts in progress that may concern a tenant."""
+def pending_changes(desired: ConfigState, tenant: str) -> Iterator[tuple[str, StateChange]]:
+    """Yield the ID and the change of each rollout in progress that may concern a tenant."""
     for rollout, pinned in _pinning_rollouts(desired):
         if rollout.tenants is None or tenant in rollout.tenants:
-            yield pinned.change
+            yield rollout.id, pinned.change
 
 
 def count_rollouts(desired: ConfigState, tenant: str) -> int:

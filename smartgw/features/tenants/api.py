@@ -53,7 +53,7 @@ from smartgw.control.tenants.records import TENANTS, Tenant, tenant_in, tenant_k
 from smartgw.features.hosts.records import reserved_hosts
 from smartgw.features.tenants.admission import TenantAdmission
 from smartgw.features.tenants.deletion import credentials_of, records_of, without_access
-from smartgw.features.tenants.ledger import Ledger, PendingChanges
+from smartgw.features.tenants.ledger import Ledger, PendingChanges, Reservations
 from smartgw.features.tenants.records import TENANT_CODEC
 from smartgw.state.config_state import ConfigState, StateChange, is_newer
 from smartgw.state.effects import Effect, name_some
@@ -287,7 +287,8 @@ class TenantsApi(Endpoints, tag="tenants"):
         await slices.run(self._ledger.catch_up(loaded_store(self._context).state))
         desired = loaded_store(self._context).state
         tenant = tenant_in(desired, name)
-        usage = self._ledger.usage(desired, name, self._pending_changes(desired, name))
+        reservations = Reservations(self._ledger, self._pending_changes, desired, {})
+        usage = self._ledger.usage(desired, name, reservations.of(name))
         usage.update(self._admission.usage(name))
         usage[Quota.HOSTS] = reserved_hosts(desired, name, time.time()) + self._containers[name]
         usage[Quota.ROLLOUTS] = self._count_rollouts(desired, name)

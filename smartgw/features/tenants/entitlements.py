@@ -26,7 +26,7 @@ from smartgw.features.apps.records import (
     RulesHead,
     rules_key,
 )
-from smartgw.features.tenants.ledger import Ledger, PendingChanges, tenants_touched
+from smartgw.features.tenants.ledger import Ledger, PendingChanges, Reservations, tenants_touched
 from smartgw.proxy.plugins.registry import PLUGINS
 from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.interface import ChangeRefused
@@ -102,10 +102,10 @@ class Entitlements:
         if not (limited := [*filter(enforced_quotas, tenants)]):
             return
         deltas = self._ledger.deltas(desired, change)
+        reservations = Reservations(self._ledger, self._pending, desired, change)
         for tenant in limited:
             name, enforced = tenant.tenant, enforced_quotas(tenant)
-            pending = self._pending(desired, name)
-            growth = self._ledger.growth(desired, name, change, deltas[name], pending)
+            growth = self._ledger.growth(desired, name, deltas[name], reservations.of(name))
             for quota, before, after in growth:
                 if quota in enforced and after > tenant.limit(quota):
                     raise QuotaExceeded(tenant, quota, usage=before, needed=after)

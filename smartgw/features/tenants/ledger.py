@@ -54,8 +54,8 @@ _APP_MEMORY_FACTOR: Final = 12
 """Apps and keys consist of short names, which take many times their size as objects."""
 _SECRET_COPIES: Final = 3
 
-PendingChanges = Callable[[ConfigState, str], Iterable[StateChange]]
-"""Returns the uncommitted changes in a tenant's rollouts."""
+PendingChanges = Callable[[ConfigState, str], Iterable[tuple[str, StateChange]]]
+"""Returns the ID and the uncommitted change of each of a tenant's rollouts."""
 
 
 class _Window(NamedTuple):
@@ -179,11 +179,11 @@ class Ledger:
                 started, self._unfinished = True, self._steps(desired)
 
     def usage(
-        self, desired: ConfigState, tenant: str, pending: Iterable[StateChange] = ()
+        self, desired: ConfigState, tenant: str, reserved: Account | None = None
     ) -> Counter[Quota]:
-        """Return a tenant's usage, including the usage reserved by `pending` rollout changes."""
+        """Return a tenant's usage, including what `Reservations` has `reserved` for it."""
         self._update(desired)
-        account = self._account_of(tenant) + self._reserved(tenant, pending)
+        account = self._account_of(tenant) + (reserved or Counter())
         usage = Counter({item: n for item, n in account.items() if isinstance(item, Quota)})
         expanded = _expanded(account)
         usage[Quota.RULES_BYTES] += expanded.total()
@@ -200,22 +200,16 @@ class Ledger:
         return deltas
 
     def growth(
-        self,
-        desired: ConfigState,
-        tenant: str,
-        change: StateChange,
-        delta: Account,
-        pending: Iterable[StateChange],
+        self, desired: ConfigState, tenant: str, delta: Account, reserved: Account
     ) -> list[Growth]:
-        """Return the quotas for which a change increases usage. `pending` is as in `usage`.
+        """Return the quotas for which a tenant's entry in `deltas` increases usage.
 
-        `delta` is the tenant's entry in `deltas`, which the caller computes once for all tenants.
         Memory is left out, because `MemoryBudget` checks it.
         """
         self._update(desired)
         if not +delta:
             return []
-        before = self._account_of(tenant) + self._reserved(tenant, _without(pending, change))
+        before = self._account_of(tenant) + reserved
         after = before + delta
         increases = [
             Growth(quota, before[quota], after[quota])
@@ -256,12 +250,6 @@ class Ledger:
         account = self._account_of(tenant)
         return _memory(account), _memory(account + delta)
 
-    def reserved_memory(
-        self, tenant: str, pending: Iterable[StateChange], change: StateChange
-    ) -> int:
-        """Return the memory that a tenant's rollouts reserve, apart from `change`."""
-        return self._reserved(tenant, _without(pending, change))[Quota.MEMORY_BYTES]
-
     def _account_of(self, tenant: str) -> Account:
         return self._accounts.get(tenant) or Counter()
 
@@ -290,13 +278,6 @@ class Ledger:
                 self.memory[tenant] = size
             yield
         self._desired = desired
-
-    def _reserved(self, tenant: str, pending: Iterable[StateChange]) -> Account:
-        """Return the usage reserved by rollouts.
-
-        Reductions are ignored, because a rollout may still be aborted.
-        """
-        return sum((+self.deltas(self._desired, change)[tenant] for change in pending), Counter())
 
     def _apply_cost(self, tenant: str, cost: Account, sign: int) -> None:
         account = self._accounts[tenant]
@@ -364,6 +345,32 @@ class Ledger:
                     del self._summaries[next(iter(self._summaries))]
                 self._summaries[digest] = cost
         return cost
+
+
+class Reservations:
+    """The usage that the rollouts in progress reserve, for the duration of one request.
+
+    What `change` writes is left out, so that one that completes a rollout is not counted twice.
+    """
+
+    def __init__(
+        self, ledger: Ledger, pending: PendingChanges, desired: ConfigState, change: StateChange
+    ) -> None:
+        self._ledger = ledger
+        self._pending = pending
+        self._desired = desired
+        self._change = change
+        self._deltas: dict[str, defaultdict[str, Account]] = {}
+
+    def of(self, tenant: str) -> Account:
+        """Return a tenant's share. Reductions are ignored, as a rollout may still be aborted."""
+        reserved: Account = Counter()
+        for rollout_id, staged in self._pending(self._desired, tenant):
+            if rollout_id not in self._deltas:  # one rollout can concern a thousand tenants
+                rest = {key: staged[key] for key in staged.keys() - self._change.keys()}
+                self._deltas[rollout_id] = self._ledger.deltas(self._desired, rest)
+            reserved += +self._deltas[rollout_id][tenant]
+        return reserved
 
 
 def _dependents(old: _View, new: _View, key: str) -> Iterator[str]:
@@ -438,11 +445,6 @@ def _expanded(account: Account) -> Counter[str]:
 def _memory(account: Account) -> Memory:
     secrets = _SECRET_COPIES * _expanded(account).total()
     return Memory(account[Quota.MEMORY_BYTES] + secrets, account[_RulesMemory()] + secrets)
-
-
-def _without(pending: Iterable[StateChange], change: StateChange) -> Iterator[StateChange]:
-    """Leave out what a change writes, so that one that completes a rollout is not counted twice."""
-    return ({key: item[key] for key in item.keys() - change.keys()} for item in pending)
 
 
 def _windows(account: Account) -> int:

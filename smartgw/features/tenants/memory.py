@@ -16,7 +16,7 @@ from smartgw.control.tenants.quotas import Quota
 from smartgw.control.tenants.records import Tenant, tenant_in, tenant_key
 from smartgw.control.tenants.refusals import QuotaExceeded, enforced_quotas
 from smartgw.features.dns.records import ZoneHead
-from smartgw.features.tenants.ledger import NO_TENANT, Account, Ledger, PendingChanges
+from smartgw.features.tenants.ledger import NO_TENANT, Account, Ledger, PendingChanges, Reservations
 from smartgw.features.tenants.problems import CONFIG_LARGE
 from smartgw.features.tenants.restricting import only_restricts
 from smartgw.state.config_state import ConfigState, StateChange
@@ -76,6 +76,7 @@ class MemoryBudget:
         self, state: ConfigState, change: StateChange, deltas: Mapping[str, Account]
     ) -> ChangeRefused | None:
         growth = 0
+        reservations = Reservations(self._ledger, self._pending, state, change)
         for name, delta in sorted(deltas.items()):
             old = tenant_in(state, name)
             record = change.get(tenant_key(name), old)
@@ -84,8 +85,7 @@ class MemoryBudget:
             growth += after.in_use(new.suspended) - before.in_use(old.suspended)
             is_limited = name != NO_TENANT and Quota.MEMORY_BYTES in enforced_quotas(new)
             if is_limited and after.total > before.total:
-                pending = self._pending(state, name)
-                reserved = self._ledger.reserved_memory(name, pending, change)
+                reserved = reservations.of(name)[Quota.MEMORY_BYTES]
                 usage, needed = before.total + reserved, after.total + reserved
                 if needed > new.limit(Quota.MEMORY_BYTES):
                     return QuotaExceeded(new, Quota.MEMORY_BYTES, usage=usage, needed=needed)

@@ -2,14 +2,20 @@
 
 from unittest.mock import patch
 
+import pytest
+
 from smartgw.features.tenants.ledger import Ledger
 from tests.support.in_process.gateway import in_process_gateway
 
 
-async def test_the_work_grows_no_faster_than_the_number_of_tenants():
+@pytest.mark.parametrize("has_rollout", [False, True])
+async def test_the_work_grows_no_faster_than_the_number_of_tenants(has_rollout):
     async def costs_computed(count):
         apps = {f"app-{number}": {"tenant": f"t{number}"} for number in range(count)}
         async with in_process_gateway({}) as gateway:
+            if has_rollout:
+                staged = {f"staged-{name}": app for name, app in apps.items()}
+                await gateway.ok("POST changes", {"apps": staged, "rollout": "canary"})
             with patch.object(Ledger, "_cost", autospec=True, side_effect=Ledger._cost) as cost:
                 await gateway.ok("POST changes", {"apps": apps})
         return cost.call_count

@@ -98,7 +98,7 @@ def exceeded_quota(
 ) -> str | None:
     """Return the quota that a change exceeds."""
     desired = ConfigState().with_change(keyed(before))[0]
-    entitlements = Entitlements(pending=lambda *_: [keyed(pending or [])], ledger=Ledger())
+    entitlements = Entitlements(pending=lambda *_: [("r-1", keyed(pending or []))], ledger=Ledger())
     context = copy_context()
     context.run(AUTHORSHIP.set, Authorship("ann", "request", "c1/gateway", permissions=permissions))
     try:

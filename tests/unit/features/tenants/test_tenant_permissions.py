@@ -313,7 +313,7 @@ def test_the_cached_app_count_follows_the_state() -> None:
 
 
 def test_apps_in_staged_rollouts_count_toward_the_limit() -> None:
-    entitlements = Entitlements(pending=lambda *_: [app("staged")], ledger=Ledger())
+    entitlements = Entitlements(pending=lambda *_: [("r-1", app("staged"))], ledger=Ledger())
     assert outcome(lambda: entitlements.check(state(tenant(apps=1)), app())) == "not_entitled"
 
 
