@@ -4,6 +4,7 @@ from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import replace
+from functools import cached_property
 from itertools import product, starmap
 from typing import Final
 
@@ -194,8 +195,9 @@ def check_pins(desired: ConfigState, change: StateChange) -> None:
     for rollout, pinned in _pinning_rollouts(desired):
         if rollout.id == _WRITER.get():
             continue
+        needs = _Dependencies(desired, pinned)
         for key, record in change.items():
-            if _conflicts_with(desired, pinned, key, record):
+            if _conflicts_with(desired, pinned, needs, key, record):
                 raise _pinned_error(key, rollout.id)
             for name in claims_of(record):
                 if (holder := pinned.names.get(name, key)) != key and key not in pinned.change:
@@ -228,23 +230,49 @@ def _pinning_rollouts(desired: ConfigState) -> Iterator[tuple[Rollout, Pinned]]:
             yield rollout, pinned
 
 
-def _conflicts_with(desired: ConfigState, pinned: Pinned, key: str, record: Record | None) -> bool:
+class _Dependencies:
+    """What a rollout needs once it completes, worked out at most once for all keys of a write."""
+
+    def __init__(self, desired: ConfigState, pinned: Pinned) -> None:
+        self._desired = desired
+        self._pinned = pinned
+
+    @cached_property
+    def _after(self) -> ConfigState:
+        return self._desired.with_change(self._pinned.change)[0]
+
+    @cached_property
+    def attached_policies(self) -> set[str]:
+        """The keys of the policies that the rollout attaches to apps."""
+        return {
+            key
+            for app_id in self._pinned.apps
+            for key in policy_keys_of(self._after, app_id) - policy_keys_of(self._desired, app_id)
+        }
+
+    @cached_property
+    def _app_secrets(self) -> set[str]:
+        apps = self._pinned.apps
+        return {key for app_id in apps for key in secret_keys_of(self._after, app_id).values()}
+
+    def has_secret(self, key: str) -> bool:
+        """Return whether a pinned app or policy refers to the secret with this key."""
+        policies = policies_using(self._after, {key})
+        return key in self._app_secrets or not self._pinned.change.keys().isdisjoint(policies)
+
+
+def _conflicts_with(
+    desired: ConfigState, pinned: Pinned, needs: _Dependencies, key: str, record: Record | None
+) -> bool:
     """Return whether a write modifies a pinned record or removes one of its dependencies."""
     before = desired.record(key)
     if key in pinned.change and with_facts(before, record) != record:
         return True
     if record is None and isinstance(before, Secret):
-        after, _ = desired.with_change(pinned.change)
-        if not pinned.change.keys().isdisjoint(policies_using(after, {key})):
-            return True
-        return any(key in secret_keys_of(after, app_id).values() for app_id in pinned.apps)
+        return needs.has_secret(key)
     if kind_of(key) == POLICIES:
         # The checks of this write cannot see the apps that the rollout attaches the policy to.
-        after, _ = desired.with_change(pinned.change)
-        return any(
-            key in policy_keys_of(after, app_id) - policy_keys_of(desired, app_id)
-            for app_id in pinned.apps
-        )
+        return key in needs.attached_policies
     if not isinstance(before, App) or before.app_id not in pinned.required_apps:
         return False
     if not isinstance(record, App) or record.effective_tenant != before.effective_tenant:
