@@ -18,6 +18,7 @@ from smartgw.control.tenants.quotas import Quota
 from smartgw.control.tenants.records import Tenant
 from smartgw.features.apps.domain_keys import DOMAINS
 from smartgw.features.apps.expansion import UnusablePolicy
+from smartgw.features.apps.facts import with_facts
 from smartgw.features.apps.queries import (
     apps_with_policies,
     expand_policies,
@@ -350,7 +351,7 @@ class Ledger:
 class Reservations:
     """The usage that the rollouts in progress reserve, for the duration of one request.
 
-    What `change` writes is left out, so that one that completes a rollout is not counted twice.
+    What `change` replaces is left out, so that one that completes a rollout is not counted twice.
     """
 
     def __init__(
@@ -367,10 +368,17 @@ class Reservations:
         reserved: Account = Counter()
         for rollout_id, staged in self._pending(self._desired, tenant):
             if rollout_id not in self._deltas:  # one rollout can concern a thousand tenants
-                rest = {key: staged[key] for key in staged.keys() - self._change.keys()}
+                rest = {key: staged[key] for key in staged if not self._is_replaced(key)}
                 self._deltas[rollout_id] = self._ledger.deltas(self._desired, rest)
             reserved += +self._deltas[rollout_id][tenant]
         return reserved
+
+    def _is_replaced(self, key: str) -> bool:
+        if key not in self._change:
+            return False
+        # A write that only suspends a staged app, for example, leaves its rollout in progress.
+        record = self._change[key]
+        return with_facts(self._desired.record(key), record) != record
 
 
 def _dependents(old: _View, new: _View, key: str) -> Iterator[str]:
