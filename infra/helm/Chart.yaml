@@ -1,5 +1,5 @@
 apiVersion: v2
 name: smartgw
 description: Smart Gateway, with an agent that serves labeled Services
-version: 0.2.0
-appVersion: 0.2.0
+version: 0.3.0
+appVersion: 0.3.0

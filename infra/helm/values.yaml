@@ -10,7 +10,7 @@
 domain: ""
 
 # The image for all pods. Build it from infra/docker/Dockerfile, and push it to your registry.
-image: localhost/smartgw:0.2.0
+image: localhost/smartgw:0.3.0
 # Always, IfNotPresent or Never. By default, Kubernetes decides based on the tag.
 imagePullPolicy: ""
 # Pull secrets for that registry, such as [{ name: registry }].

@@ -22,7 +22,7 @@ from tests.bench import customers_parts as parts
 from tests.bench.customers_report import Costs, Readings, Results, every_call, summarize
 from tests.bench.customers_stage import Platform, own_network, start_name_server
 from tests.bench.load import ROOT
-from tests.support.release.baseline import check_out_baseline
+from tests.support.release.baseline import PREVIOUS_VERSION, check_out_baseline
 
 _PARTS = {
     "start": "the first start",
@@ -141,7 +141,7 @@ class _Run:
         self.results.tables.pop("previous", None)
         with _platform(self._baseline, _INTERPRETED) as platform:
             platform.grow_to(size)
-            self._record("previous", "0.1.0", _crash(platform))
+            self._record("previous", PREVIOUS_VERSION, _crash(platform))
             platform.stop()
             platform.use_source(None)
             platform.start()

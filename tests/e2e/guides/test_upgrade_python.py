@@ -1,4 +1,4 @@
-"""Upgrades the previous release from the system's Python, under systemd and with visitors."""
+"""Upgrades an earlier release from the system's Python, under systemd and with visitors."""
 
 import subprocess
 from collections.abc import Iterator
@@ -18,7 +18,7 @@ from tests.support.guides.guide_packages import (
 )
 from tests.support.guides.reader import EXTERNAL_MARKS, Operator
 from tests.support.machines.internet import INSTALL_TIMEOUT, SystemdMachine
-from tests.support.release.baseline import SYSTEM_PYTHON, check_out_baseline
+from tests.support.release.baseline import OLD_PYTHON_RELEASE, SYSTEM_PYTHON, check_out_baseline
 
 pytestmark = [*EXTERNAL_MARKS, pytest.mark.needs("systemd-analyze", "git")]
 
@@ -80,7 +80,7 @@ def test_an_upgrade_moves_the_services_to_another_python(
         pytest.skip("the system's Python is already supported")
     old_python = Path(SYSTEM_PYTHON).resolve()
     gateway, host = map(operator.internet.add_systemd_machine, ("gw-1", "shop-1"))
-    baseline = check_out_baseline(gateway.disk / "home/previous")
+    baseline = check_out_baseline(gateway.disk / "home/previous", OLD_PYTHON_RELEASE)
     packages = download_dependencies(tmp_path_factory.mktemp("index"))
     download_dependencies(packages, baseline, SYSTEM_PYTHON)
     add_clone(gateway, packages)

@@ -17,18 +17,16 @@ import pytest
 
 from tests.support.gateways.gateway import wait_until
 from tests.support.guides.guide_packages import (
-    PYTHON,
     add_clone,
     add_package_index,
-    add_python,
     download_dependencies,
     install_package,
     turn_off_compiling,
 )
 from tests.support.guides.reader import EXTERNAL_MARKS, Command, Operator
-from tests.support.machines.internet import COMMAND_TIMEOUT, INSTALL_TIMEOUT, SystemdMachine
+from tests.support.machines.internet import COMMAND_TIMEOUT, INSTALL_TIMEOUT
 from tests.support.paths import REPO
-from tests.support.release.baseline import SYSTEM_PYTHON, check_out_baseline
+from tests.support.release.baseline import PREVIOUS_VERSION, check_out_baseline
 from tests.support.workload.traffic import Workload
 
 pytestmark = [*EXTERNAL_MARKS, pytest.mark.needs("systemd-analyze", "git")]
@@ -136,12 +134,6 @@ def test_two_clusters_are_upgraded_and_their_old_backup_is_restored(
     assert operator.internet.count_certificates(DOMAIN) == 1
 
 
-def systemd_machine(operator: Operator, name: str) -> SystemdMachine:
-    machine = operator[name]
-    assert isinstance(machine, SystemdMachine)
-    return machine
-
-
 def paste(operator: Operator, invitation: str, name: str, options: str = "") -> str:
     """Run the line that `smartgw invite` prints on gw-1 on another machine."""
     line = operator["gw-1"].run(f"smartgw invite {invitation} 2> /dev/null").splitlines()[0]
@@ -149,17 +141,15 @@ def paste(operator: Operator, invitation: str, name: str, options: str = "") -> 
 
 
 def prepare_machines(operator: Operator, packages: Path) -> None:
-    """Boot machines that have only the system's Python. Only gw-1 has clones."""
+    """Boot the machines. Only gw-1 has clones."""
     gateways = [operator.internet.add_systemd_machine(name) for name in GATEWAYS]
     hosts = [operator.internet.add_systemd_machine(n, behind_nat=True) for n in HOSTS.values()]
     baseline = check_out_baseline(gateways[0].disk / "home/previous")
     download_dependencies(packages)
-    download_dependencies(packages, baseline, SYSTEM_PYTHON)
+    download_dependencies(packages, baseline)
     add_clone(gateways[0], packages)
     for machine in (*gateways[1:], *hosts):
         add_package_index(machine, packages)
-    for machine in (*gateways, *hosts):
-        machine.run(f"rm /usr/local/bin/{PYTHON.name}")
     for machine in gateways:
         turn_off_compiling(machine)
 
@@ -309,12 +299,11 @@ def no_failed_request(operator: Operator) -> Iterator[None]:
 
 
 def upgrade_gateway(operator: Operator, name: str) -> None:
-    add_python(systemd_machine(operator, name))
     if name == "gw-1":
         operator.type(name, "./install")
     else:
         paste(operator, "upgrade --gateway", name)
-    assert "/0.1.0-" not in operator[name].run("pgrep -af 'smartgw [r]un'")
+    assert f"/{PREVIOUS_VERSION}-" not in operator[name].run("pgrep -af 'smartgw [r]un'")
     wait_until_healthy(operator, name)
 
 
@@ -334,10 +323,9 @@ def wait_until_healthy(operator: Operator, name: str) -> None:
 
 def upgrade_hosts(operator: Operator) -> None:
     def upgrade(name: str) -> None:
-        add_python(systemd_machine(operator, name))
         paste(operator, "upgrade", name)
         wait_until(
-            lambda: "/0.1.0-" not in operator[name].run("pgrep -af 'smartgw [h]ost'"),
+            lambda: f"/{PREVIOUS_VERSION}-" not in operator[name].run("pgrep -af 'smartgw [h]ost'"),
             timeout=COMMAND_TIMEOUT,
         )
 

@@ -10,6 +10,7 @@ cannot read.
 import asyncio
 import contextlib
 import json
+import sys
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
@@ -38,7 +39,7 @@ from tests.support.gateways.gateway import (
 )
 from tests.support.gateways.generations import exit_code
 from tests.support.processes.servers import WAIT_TIMEOUT
-from tests.support.release.baseline import SYSTEM_PYTHON, check_out_baseline
+from tests.support.release.baseline import check_out_baseline
 from tests.support.release.next_version import (
     VersionedGateway,
     VersionedSuccessor,
@@ -273,7 +274,7 @@ def baseline_python(tmp_path: Path) -> str:
     """The Python of an environment with the baseline and its own locked dependencies."""
     source = check_out_baseline(tmp_path / "source")
     locked = ("--no-deps", "-r", source / "requirements.lock")
-    python = environment(SYSTEM_PYTHON, tmp_path / "baseline", *locked)
+    python = environment(sys.executable, tmp_path / "baseline", *locked)
     call(python, "-m", "pip", "install", "--no-deps", source)
     return str(python)
 

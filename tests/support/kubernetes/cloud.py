@@ -19,7 +19,7 @@ LOAD_BALANCER = "203.0.113.10"
 
 _CA_HOSTNAME = "ca.example.com"
 _IMAGES = {
-    IMAGE: "registry.example.com/smartgw:0.2.0",
+    IMAGE: "registry.example.com/smartgw:0.3.0",
     BUSYBOX_IMAGE: "docker.io/library/busybox:1.37",
 }
 _PUBLIC_DNS = f"""com {{

@@ -3,7 +3,7 @@
     ./run python -m tests.support.release.golden [NAME]
 
 This adds a folder to tests/data/golden, named after the current version by default. It never
-replaces one. Caches and the files of NATS and Valkey themselves are left out.
+replaces one. Logs and the files of NATS and Valkey themselves are left out.
 """
 
 import json
@@ -139,6 +139,17 @@ def _create_tokens(machine: InstalledMachine) -> dict[str, str]:
     }
 
 
+def _cause_outage(machine: InstalledMachine, api_key: str) -> None:
+    """Visit the shop, whose host is gone, until the history has its failed requests."""
+
+    def is_recorded() -> bool:
+        status_of(machine, "shop", "/", api_key)
+        outages = machine.api.get("/api/v3/outages?app=shop")["outages"]
+        return any(outage["app_id"] and outage["failed_requests"] for outage in outages)
+
+    wait_until(is_recorded, timeout=120)
+
+
 def _record(target: Path, scratch: Path) -> None:
     with InstalledMachine(scratch) as machine, static_site(scratch) as url:
         api = machine.api
@@ -164,8 +175,10 @@ def _record(target: Path, scratch: Path) -> None:
             assert rotation.wait(300) == 0, rotation.errors
             # The command follows the shared state, and the machine's files trail it.
             wait_until(lambda: not load_machine(machine.directory)[1].rotating)
+        _cause_outage(machine, tokens["api_key"])
         _run(machine, f"backup create {target / 'backup'}")
-    ignored = shutil.ignore_patterns("logs", "run", "gateway", "valkey", "store-*")
+        machine.stop()  # a gateway that stops saves what it holds in memory
+    ignored = shutil.ignore_patterns("logs", "run", "valkey", "store-*")
     shutil.copytree(machine.directory.root, target / "machine", ignore=ignored)
     config = target / "machine/smartgw.toml"
     config.write_text(config.read_text().replace(str(machine.directory.root), "/var/lib/smartgw"))

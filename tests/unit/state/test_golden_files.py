@@ -1,7 +1,10 @@
 """The current code reads the files and tokens that each release wrote."""
 
+import gzip
 import json
+import time
 import tomllib
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -14,10 +17,15 @@ from smartgw.features.gateways.local.directory import MachineDirectory
 from smartgw.features.gateways.local.keys import load_keys
 from smartgw.features.models.usage import UsageTable, read_document
 from smartgw.features.models.usage_index import shards_with
+from smartgw.features.status.outages.records import Selection
+from smartgw.features.status.outages.store import OutageStore
+from smartgw.features.traffic.recorder import Recorder
+from smartgw.features.traffic.tally import Tally
 from smartgw.machine.supervisor.nats.journal import Journal
 from smartgw.settings.load import load
 from smartgw.settings.model import settings_model
 from smartgw.state.buckets import BucketKind
+from smartgw.state.disk_cache import read_entries
 from smartgw.state.kinds import decode, kind_of, map_secrets
 from smartgw_hosts import keyfile
 from smartgw_hosts.joining.identity import beside, ensure_identity
@@ -27,6 +35,8 @@ from smartgw_hosts.tunnel.known_gateways import KnownGateways
 from smartgw_hosts.tunnel.pins import PinnedKeys
 from tests.support.paths import REPO
 from tests.support.release.golden import GOLDEN, RELEASES, backup_in, private_copy
+
+WITH_STATE_DIR = [release for release in RELEASES if (release / "machine/data/gateway").exists()]
 
 
 @pytest.fixture(params=RELEASES, ids=lambda path: path.name)
@@ -127,3 +137,34 @@ def test_a_host_finds_its_key_and_what_it_has_learned(
     assert rotated_key not in token.pins
     assert rotated_key in PinnedKeys(token.pins, beside(key_file, "pins")).keys
     assert KnownGateways(beside(key_file, "gateways"), token.urls).urls
+
+
+@pytest.mark.parametrize("release", WITH_STATE_DIR, ids=lambda path: path.name, indirect=True)
+class TestStateDirectory:
+    @pytest.fixture
+    def folder(self, machine: MachineDirectory) -> Path:
+        return machine.data / "gateway"
+
+    def test_the_saved_state_is_whole(
+        self, release: Path, machine: MachineDirectory, folder: Path
+    ) -> None:
+        (journal,) = folder.glob("desired.changes-*")
+        key = keyfile.load(machine.cluster_key).public_key
+        bundle = (folder / "desired").read_bytes()
+        entries, _ = read_entries(bundle, journal.read_bytes(), "east", key)
+        assert {entry.key for entry in entries} >= backup_in(release).state.keys()
+
+    def test_outages_are_readable(self, folder: Path) -> None:
+        with closing(OutageStore(folder / "outages.db")) as store:
+            store.open("east/gw-1", time.time())
+            found = store.find(Selection(app_id="shop", since=0, until=2**32)).outages
+        (outage,) = (item for item in found if item.app_id)  # the others are the gateway's
+        assert (outage.app_id, outage.state) == ("shop", "down")
+        assert outage.failed
+
+    def test_the_traffic_history_is_readable(self, folder: Path) -> None:
+        recorder = Recorder("east/gw-1", lambda app_id: "default")
+        lines = gzip.decompress((folder / "traffic.history").read_bytes()).splitlines()
+        list(recorder.restore(lines))
+        steps = recorder.records(("default", "shop"), tier=0)
+        assert sum(Tally.unpack(packed).requests for _, packed in steps) > 1
