@@ -134,9 +134,17 @@ def _weight(parameter: bytes) -> float:
 
 _MIN_BODY_BYTES: Final = 1_000
 """Smaller bodies fit in a single packet anyway."""
-_TEXT: Final = re.compile(
-    rb"text/(?!event-stream)|.*\+(?:json|xml)\Z|"
-    rb"application/(?:json|javascript|x-javascript|xml|yaml|x-ndjson)\Z"
+_COMPRESSIBLE_TYPE: Final = re.compile(
+    rb"""text/(?!event-stream).* | .*\+(?:json|xml|yaml)
+    | application/(?:x-)?(?:json|ndjson|javascript|xml|yaml|toml|wasm)
+    # Fonts, except WOFF, which is compressed already.
+    | font/(?:ttf|otf|sfnt|collection)
+    | application/(?:(?:x-)?font-(?:ttf|otf|sfnt)|vnd\.ms-fontobject)
+    | image/(?:bmp|x-icon|vnd\.microsoft\.icon)
+    # Vector tiles, and HLS playlists.
+    | application/(?:vnd\.mapbox-vector-tile|x-protobuf)
+    | (?:application|audio)/(?:vnd\.apple\.|x-)?mpegurl""",
+    re.VERBOSE,
 )
 # Responses with these headers are not compressed: they are already encoded, partial or signed, or
 # they contain a secret that the compressed length could leak (BREACH).
@@ -181,7 +189,10 @@ class CompressPlugin(Plugin):
         self, exchange: Exchange, routed: Routed, response: PluginResponse
     ) -> PluginOperation | None:
         if response.status == 304:
-            _revalidate((routed.received or exchange.request).lines, response)
+            _echo_etag((routed.received or exchange.request).lines, response)
+            # A cache replaces its copy's Vary with this one (RFC 9111 3.2), and a 304 does not
+            # show whether that copy is compressed.
+            response.lines = _with_vary(response.lines)
         if response.body is not None or response.status in (204, 206, 304) or response.status < 200:
             return None
         if response.encoder is not None or not _is_compressible(response):
@@ -202,7 +213,7 @@ class CompressPlugin(Plugin):
 
 
 def _is_compressible(response: PluginResponse) -> bool:
-    """Return whether a response is text that is large enough and safe to compress."""
+    """Return whether a response has a suitable type, and is large enough and safe to compress."""
     headers: dict[bytes, bytes] = {}
     for line in response.lines:
         name, _, value = line.partition(b":")
@@ -216,7 +227,7 @@ def _is_compressible(response: PluginResponse) -> bool:
     ):
         return False
     media_type = headers.get(b"content-type", b"").partition(b";")[0].strip(b" \t").lower()
-    return _TEXT.match(media_type) is not None
+    return _COMPRESSIBLE_TYPE.fullmatch(media_type) is not None
 
 
 def _with_vary(lines: list[bytes]) -> list[bytes]:
@@ -261,7 +272,7 @@ def _with_app_etags(line: bytes, cached_coding: bytes | None) -> bytes:
     )
 
 
-def _revalidate(request_lines: list[bytes], response: PluginResponse) -> None:
+def _echo_etag(request_lines: list[bytes], response: PluginResponse) -> None:
     """Echo the client's ETag in a 304 response, so that the client can find its cached copy."""
     if_none_match = first_value(request_lines, b"if-none-match")
     coding = _coding(request_lines)
@@ -270,5 +281,4 @@ def _revalidate(request_lines: list[bytes], response: PluginResponse) -> None:
     lines = [_with_gateway_etag(line, coding) for line in response.lines]
     etag = first_value(lines, b"etag")
     if etag is not None and etag.removeprefix(b"W/") in if_none_match:
-        # A cache replaces its copy's Vary with this one (RFC 9111 3.2).
-        response.lines = _with_vary(lines) if _SUFFIX in etag else lines
+        response.lines = lines

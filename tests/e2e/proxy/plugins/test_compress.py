@@ -13,7 +13,7 @@ import brotli
 import pytest
 
 from smartgw.proxy.plugins.compress import MAX_ENCODERS, coding_for, new_encoder
-from tests.support.apps.upstreams import Connection, Request, per_request
+from tests.support.apps.upstreams import Connection, Request, per_request, respond_raw
 from tests.support.browsers.browser import Chromium
 from tests.support.clients.http2 import Http2Client
 from tests.support.clients.raw_http import RawResponse
@@ -33,7 +33,7 @@ BROWSER_ENCODINGS = "gzip, deflate, br, zstd"
 def serve_text(connection: Connection, request: Request) -> None:
     """Respond with a text body and the headers specified in the path."""
     kind, _, extra = request.raw_target.decode()[1:].partition("/")
-    fields = [f"Content-Type: {kind.replace('.', '/')}", 'ETag: "a"', "Accept-Ranges: bytes"]
+    fields = [f"Content-Type: {kind.replace('.', '/', 1)}", 'ETag: "a"', "Accept-Ranges: bytes"]
     fields += [extra.replace("=", ": ", 1)] if extra else []
     if request.header("if-none-match"):
         connection.send(b'HTTP/1.1 304 Not Modified\r\nETag: "a"\r\n\r\n')
@@ -89,6 +89,7 @@ def test_a_text_is_compressed(fetch: Callable[..., RawResponse], coding: str) ->
 @pytest.mark.parametrize(
     ("path", "varies"),
     [
+        ("font.woff2", False),
         *(("image.png", False), ("text.event-stream", False), ("application.grpc", False)),
         *(("text.css/Content-Encoding=gzip", False), ("text.css/Set-Cookie=a", False)),
         *(("text.css/Cache-Control=no-transform", False), ("text.css/Content-Digest=x", False)),
@@ -124,7 +125,36 @@ def test_head_and_revalidation(fetch: Callable[..., RawResponse]) -> None:
     for etag in ('W/"a-smartgw-zstd"', '"a"'):
         answer = fetch("text.html", BROWSER_ENCODINGS, f"If-None-Match: {etag}")
         assert (answer.status, answer.header("etag")) == (304, etag)
-        assert answer.header_values("vary") == ([] if etag == '"a"' else [b"Accept-Encoding"])
+        assert answer.header_values("vary") == [b"Accept-Encoding"]
+
+
+@pytest.mark.parametrize("accepted", ["gzip", "identity"])
+@pytest.mark.parametrize(
+    "condition", ['If-None-Match: W/"a"', "If-Modified-Since: Fri, 01 Jan 2027 00:00:00 GMT"]
+)
+def test_every_304_varies_by_encoding(
+    plugged: PluginGateway, condition: str, accepted: str
+) -> None:
+    """RFC 9111 3.2: a cache would otherwise forget that its copy suits only some clients."""
+    unchanged = b'HTTP/1.1 304 Not Modified\r\nETag: W/"a"\r\nVary: Origin\r\n\r\n'
+    host = plugged.app([{"compress": {}}], respond_raw(unchanged))
+    lines = (condition, f"Accept-Encoding: {accepted}")
+    answer = plugged.gateway.request(host.hostname, "/", "GET", *lines)
+    assert answer.header_values("vary") == [b"Origin", b"Accept-Encoding"]
+
+
+@pytest.mark.parametrize(
+    "media_type",
+    [
+        *("application/wasm", "font/ttf", "font/otf", "image/x-icon", "image/svg+xml"),
+        *("application/vnd.mapbox-vector-tile", "application/x-protobuf"),
+        *("application/vnd.apple.mpegurl", "application/x-mpegURL", "audio/mpegurl"),
+    ],
+)
+def test_other_uncompressed_formats_are_compressed(
+    fetch: Callable[..., RawResponse], media_type: str
+) -> None:
+    assert gzip.decompress(fetch(media_type.replace("/", "."), "gzip").body) == TEXT
 
 
 @pytest.mark.parametrize(
