@@ -215,6 +215,10 @@ class Explanation:
 
     def _preflight(self, exchange: Exchange) -> bool:
         reason = self._filters.preflight(exchange)
+        if isinstance(reason, FilterAction):
+            self._recorder.depend("origin", "whether the browser sends SameSite cookies")
+            exchange.routed = None
+            return True
         if reason is not None and self._within_limit(exchange):
             self._recorder.refuse("origin", reason, exchange.detail)
         return reason is None

@@ -420,7 +420,7 @@ class Filters:
         exempt = is_gateway_api or client.private or client.edge is not None
         return None if exempt else self.https.check_redirect(exchange, self.platform)
 
-    def preflight(self, exchange: Exchange) -> Reason | None:
+    def preflight(self, exchange: Exchange) -> Reason | FilterAction | None:
         """Prepare the response to a CORS preflight, or check the origin of another request.
 
         Forwarded requests are skipped because the peer has already made these decisions.

@@ -10,8 +10,10 @@ from smartgw.base.header_names import LINE_NAMES
 from smartgw.base.hostnames import hostname_of
 from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.routing import cors
+from smartgw.routing.rules.routed import PluginAnswer, Routed
 from smartgw.routing.snapshot import Snapshot, VirtualHost
 from smartgw.transport.exchange import Exchange
+from smartgw.transport.exchange_handler import FilterAction
 from smartgw.transport.headers import first_value, with_lines
 
 _READS: Final = (b"GET", b"HEAD")
@@ -23,9 +25,20 @@ _FROM_HIDDEN_ORIGIN: Final = (
     "a page that hides its origin cannot use this app's cookies, because it could be another "
     "tenant's; give that page the referrer policy strict-origin"
 )
+# The prefix keeps a neighbor from setting these. The first is older and expires sooner, so a
+# browser that discards cookies never keeps it without the second.
+_ANY_SITE_COOKIE: Final = b"__Host-smartgw-any-site=1"
+_SAME_SITE_COOKIE: Final = b"__Host-smartgw-same-site=1"
+_QUESTION_LINES: Final = (
+    b"Set-Cookie: %b; Max-Age=10; Path=/; Secure; HttpOnly; SameSite=None" % _ANY_SITE_COOKIE,
+    b"Set-Cookie: %b; Max-Age=15; Path=/; Secure; HttpOnly; SameSite=Lax" % _SAME_SITE_COOKIE,
+    b"Cache-Control: no-store",
+)
 
 
-def check_origin(exchange: Exchange, origin: bytes, snapshot: Snapshot) -> Reason | None:
+def check_origin(
+    exchange: Exchange, origin: bytes, snapshot: Snapshot
+) -> Reason | FilterAction | None:
     """Refuse a write or an upgrade that another tenant's page sends with cookies.
 
     A read continues without its cookies, because the app may let any origin see the response.
@@ -38,19 +51,58 @@ def check_origin(exchange: Exchange, origin: bytes, snapshot: Snapshot) -> Reaso
     lines = [line for line in request.lines if LINE_NAMES[line] != b"cookie"]
     if len(lines) == len(request.lines):
         return None
+    is_write = request.method not in _READS or bool(request.upgrade)
     if origin == b"null":
         # A form hides its origin under the referrer policy no-referrer, and so does a redirect
         # through another site. Browsers send SameSite cookies with both.
-        is_own_page = first_value(lines, b"sec-fetch-site") in (b"same-origin", b"none")
+        site = first_value(lines, b"sec-fetch-site")
+        is_own_page = site in (b"same-origin", b"none")
         if is_own_page or not _shares_site(snapshot, vhost, exchange.hostname):
             return None
+        is_tab = first_value(lines, b"sec-fetch-dest") == b"document"
+        if is_write and is_tab and site == b"cross-site":
+            return _ask_browser(exchange, lines)
     elif not _belongs_to_other_tenant(snapshot, vhost, origin, exchange):
         return None
-    if request.method not in _READS or request.upgrade:
+    if is_write:
         exchange.detail = _FROM_HIDDEN_ORIGIN if origin == b"null" else _FROM_OTHER_TENANT
         return Reason.NOT_ALLOWED
     if first_value(lines, b"sec-fetch-mode") != b"navigate":
         exchange.request = with_lines(request, lines)
+    return None
+
+
+def _ask_browser(exchange: Exchange, other_lines: list[bytes]) -> Reason | FilterAction | None:
+    """Admit a form from a hidden origin if it has only cookies that any site could send.
+
+    The return from a login or a payment looks like a neighbor's form that was redirected through
+    another site, except that only the neighbor's gets SameSite cookies. To see which this is, we
+    set two cookies and have the browser repeat the request.
+
+    This works only for a tab. A frame on another site would accept just the first cookie, and the
+    neighbor's next form would then pass.
+    """
+    request = exchange.request
+    cookies = [
+        pair.strip(b" \t")
+        for line in request.lines
+        if LINE_NAMES[line] == b"cookie"
+        for pair in line.partition(b":")[2].split(b";")
+    ]
+    if _SAME_SITE_COOKIE in cookies:
+        exchange.detail = _FROM_HIDDEN_ORIGIN
+        return Reason.NOT_ALLOWED
+    if _ANY_SITE_COOKIE not in cookies:
+        # Without the dot, a target such as //example.com would name another host.
+        location = b"Location: /." + request.target
+        exchange.routed = Routed(None, ())
+        exchange.routed.answer = PluginAnswer(307, (location, *_QUESTION_LINES))
+        return FilterAction.REPLY
+    if own := b"; ".join(pair for pair in cookies if pair != _ANY_SITE_COOKIE):
+        # The line's type may mark it as never indexed (see http2_fields.py).
+        kind = next(type(line) for line in request.lines if LINE_NAMES[line] == b"cookie")
+        other_lines.append(kind(b"Cookie: " + own))
+    exchange.request = with_lines(request, other_lines)
     return None
 
 

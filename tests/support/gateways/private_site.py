@@ -71,7 +71,12 @@ class PrivateSite:
         return name
 
     def app(
-        self, policy: str, script: Script = serve, *, tenant: str = "default", name: str = "app"
+        self,
+        policy: str | None,
+        script: Script = serve,
+        *,
+        tenant: str = "default",
+        name: str = "app",
     ) -> str:
         """Create an app, and return its URL."""
         app_id = f"{name}-{next(self._numbers)}"

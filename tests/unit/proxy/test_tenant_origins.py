@@ -97,3 +97,34 @@ async def test_a_remote_gateway_distrusts_the_labels_that_it_does_not_know():
     state = proxy.settings.state.model_copy(update={"sources": ("https://api.apps.example",)})
     proxy.proxy.filters.configure(proxy.settings.model_copy(update={"state": state}))
     assert await proxy.send("shop", {"Origin": NEIGHBOR} | COOKIE, request="POST /") == REFUSED
+
+
+HIDDEN_FORM = {"Origin": "null", "Sec-Fetch-Site": "cross-site", "Sec-Fetch-Dest": "document"}
+ANY_SITE, SAME_SITE = "__Host-smartgw-any-site=1", "__Host-smartgw-same-site=1"
+
+
+@pytest.mark.parametrize("cookie", ["a=1", f"a={ANY_SITE}", ANY_SITE.lower()])
+@pytest.mark.parametrize("target", ["/callback?a=%2F", "//other.example/"])
+async def test_a_hidden_form_is_repeated_at_the_same_url(proxy, cookie, target):
+    exchange = proxy.exchange("shop", HIDDEN_FORM | {"Cookie": cookie}, request=f"POST {target}")
+    proxy.proxy.accept(exchange)
+    assert exchange.downstream.status == 307
+    assert f"Location: /.{target}".encode() in exchange.routed.answer.lines
+    assert not proxy.host.received
+
+
+@pytest.mark.parametrize(
+    ("changes", "expected"),
+    [
+        ({}, ADMITTED),
+        ({"Cookie": f"a=1; {ANY_SITE}; {'b=2; ' * 300}{SAME_SITE}"}, REFUSED),
+        ({"Sec-Fetch-Dest": "iframe"}, REFUSED),
+        ({"Sec-Fetch-Dest": "iframe", "Cookie": "a=1"}, REFUSED),
+        ({"Sec-Fetch-Site": "same-site"}, REFUSED),
+        ({"Origin": NEIGHBOR}, REFUSED),
+    ],
+)
+async def test_the_repeated_form_passes_without_same_site_cookies(proxy, changes, expected):
+    headers = HIDDEN_FORM | {"Cookie": f"a=1; {ANY_SITE}; b=2"} | changes
+    assert await proxy.send("shop", headers, request="POST /") == expected
+    assert all(b"Cookie: a=1; b=2" in each.request.lines for each in proxy.host.received)
