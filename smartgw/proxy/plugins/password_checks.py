@@ -84,6 +84,12 @@ class PasswordChecks:
         vhost = exchange.vhost
         assert vhost is not None
         address = TenantClient(vhost.tenant, client_ip_key(exchange.client))
+        if not operation.is_login:
+            # An app's own passwords have a separate count, so that they lock nobody out. Those
+            # that are known keep working when it is used up.
+            address = TenantClient(vhost.tenant, f"{address.network} unasked")
+            if self._known_verdict(address, operation.digest(self._secret, 16)) is False:
+                return False
         return self._submit(address, vhost.app_id, operation, partial(callback, exchange))
 
     async def verify(

@@ -21,12 +21,14 @@ class CheckPassword(PluginOperation):
 
     Attributes:
         exists: False if the name is unknown. The check takes as long, but always fails.
+        is_login: False if the check admits nobody, and only tells whose password this is.
     """
 
     password: bytes
     hashed: str
     name: bytes = b""
     exists: bool = True
+    is_login: bool = True
 
     def digest(self, key: bytes, size: int) -> bytes:
         """Return a value that identifies the check. Without the hash, it cannot be computed."""

@@ -12,7 +12,7 @@ from smartgw.routing.rules.plugin_entry import PluginEntry
 def without_platform_password(lines: list[bytes], plugins: Sequence[PluginEntry]) -> list[bytes]:
     """Remove Basic credentials that name a user of the platform. Returns `lines` if there are none.
 
-    The name alone decides, because checking the password would answer guesses without a limit.
+    The name alone decides, because even a mistyped or outdated password would tell a tenant much.
     """
     for plugin in plugins:
         if not (isinstance(plugin, (BasicAuthPlugin, SignInPlugin)) and plugin.is_platform):

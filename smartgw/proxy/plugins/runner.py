@@ -113,9 +113,8 @@ class PluginRunner:
         With `dry_run`, no operation is performed, and WAIT means that the decision of the plugin
         at `routed.next_plugin` is unknown.
         """
-        plugins = cast("Sequence[Plugin]", routed.plugins)
-        while routed.next_plugin < len(plugins):
-            plugin, result = plugins[routed.next_plugin], routed.io_result
+        while routed.next_plugin < len(routed.plugins):
+            plugin, result = cast("Plugin", routed.plugins[routed.next_plugin]), routed.io_result
             head = exchange.request
             target = routed.target
             if result is None:

@@ -277,3 +277,8 @@ class Routed:
         self.clearance: object = None
         self.identified_for: tuple[str, bytes] | None = None
         self.scans_body = False
+
+    def run_next(self, plugin: PluginEntry) -> None:
+        """Insert a plugin for this request, right after the one that is running."""
+        position = self.next_plugin + 1
+        self.plugins = (*self.plugins[:position], plugin, *self.plugins[position:])

@@ -29,6 +29,7 @@ from smartgw.features.sign_in.data.tickets import (
     SIGN_OUT_PATH,
     SIGNED_IN_PATH,
 )
+from smartgw.features.sign_in.data.unasked_passwords import AppPassword
 from smartgw.proxy.plugins.basic_auth import BasicAuthPlugin, withhold_password
 from smartgw.proxy.plugins.caching import made_uncacheable
 from smartgw.proxy.plugins.headers import HeaderChanges, change_request
@@ -92,9 +93,11 @@ class Gate(Plugin):
 
     def request(self, exchange: Exchange, routed: Routed) -> Outcome:
         cookies, app_cookie_lines = split_cookie_lines(exchange.request.lines)
-        if _must_hide_password(exchange, routed) or _has_unasked_password(
-            exchange, routed, cookies
-        ):
+        if _must_hide_password(exchange, routed):
+            withhold_password(exchange, routed)
+        elif hashes := _hashes_of_named_user(exchange, routed, cookies):
+            if not _asks_for_password(exchange, routed):
+                routed.run_next(AppPassword(exchange.request.lines, hashes))
             withhold_password(exchange, routed)
         change_request(exchange, routed, HeaderChanges(_REPLACED, [], app_cookie_lines))
         if routed.visit is None:  # Otherwise, an open request is being checked again.
@@ -403,21 +406,33 @@ def _must_hide_password(exchange: Exchange, routed: Routed) -> bool:
     return without_platform_password(lines, routed.plugins) is not lines
 
 
-def _has_unasked_password(exchange: Exchange, routed: Routed, cookies: Mapping[str, str]) -> bool:
-    """Return whether a program sends the password of a listed user, even where none is needed.
+def _hashes_of_named_user(
+    exchange: Exchange, routed: Routed, cookies: Mapping[str, str]
+) -> set[str]:
+    """Return the hashes that any entry of the app has for the user whom a program names.
 
-    The name alone decides, because checking the password would answer guesses without a limit.
     A browser's password came from the form, so credentials beside a session are the app's own.
     """
     name = basic_credentials(exchange.request.lines)[0]
     if name is None or any(cookie.startswith(browser.ACCOUNT_PREFIX) for cookie in cookies):
-        return False
+        return set()
     if any(isinstance(each, BasicAuthPlugin) and name in each.users for each in routed.plugins):
-        return False  # that plugin checks it, and is meant to pass it on
+        return set()  # that plugin checks it, and is meant to pass it on
     assert exchange.vhost is not None
     rules = exchange.vhost.config.rules
     entries = (*routed.plugins, *(() if rules is None else rules.sign_ins))
-    return any(isinstance(each, SignInPlugin) and name in each.users for each in entries)
+    lists = (each.users for each in entries if isinstance(each, SignInPlugin))
+    return {users[name] for users in lists if name in users}
+
+
+def _asks_for_password(exchange: Exchange, routed: Routed) -> bool:
+    """Return whether an entry refuses a request without a session unless its password is right."""
+    return any(
+        isinstance(rule, SignInPlugin)
+        and rule.users
+        and not (rule.is_exempt(exchange.request.target) or _admits_key(rule, exchange))
+        for rule in routed.plugins
+    )
 
 
 def _is_navigation(exchange: Exchange) -> bool:

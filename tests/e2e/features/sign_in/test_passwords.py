@@ -405,10 +405,10 @@ def test_the_apps_own_credentials_pass_and_are_no_guesses(app: App, client: Clie
     body = {"apps": [app.id], "groups": ["scripts"]}
     key = app.platform.call_ok("POST", "keys?wait=30", body)["key"]
     own = ["Authorization: Bearer abc", *(basic(password=str(number)) for number in range(12))]
-    for header in own:
-        # A program that names a listed user may be sending the policy's password.
-        kept = [header] if "Bearer" in header else []
-        assert seen(client.send(app.url, header, f"X-API-Key: {key}")) == kept
+    for url, *headers in ((app.url, f"X-API-Key: {key}"), (f"{app.url}/hooks",)):
+        assert seen(client.send(url, basic(), *headers)) == []
+        for header in own[:3]:
+            assert seen(client.send(url, header, *headers)) == [header]
     assert seen(client.send(app.url, basic("bob"), f"X-API-Key: {key}")) == [basic("bob")]
     client.sign_in(f"{app.url}/")
     for header in own:
