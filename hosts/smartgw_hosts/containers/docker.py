@@ -24,6 +24,7 @@ from smartgw_hosts.containers.docker_inventory import (
     own_container_id,
 )
 from smartgw_hosts.containers.foreign_labels import read_traefik_settings
+from smartgw_hosts.containers.image_labels import ImageLabels
 from smartgw_hosts.containers.model import Inventory, LabelProblem
 from smartgw_hosts.tasks import cancel_and_wait, wait_at_most
 
@@ -81,8 +82,15 @@ class DockerSource:
         resync_interval: Seconds between full listings.
     """
 
-    def __init__(self, url: str, *, resync_interval: float = RESYNC_INTERVAL) -> None:
+    def __init__(
+        self,
+        url: str,
+        images: ImageLabels | None = None,
+        *,
+        resync_interval: float = RESYNC_INTERVAL,
+    ) -> None:
         self._url = url
+        self._images = images or ImageLabels()
         self._socket = url.removeprefix("unix://") if url.startswith("unix://") else None
         self._resync_interval = resync_interval
         self._own_id: str | None = None
@@ -171,7 +179,9 @@ class DockerSource:
 
     async def _list(self, session: aiohttp.ClientSession) -> None:
         # A label filter would hide the containers whose `smartgw.app` is misspelled.
-        for item in await _get(session, "/containers/json?all=true"):
+        listing = await _get(session, "/containers/json?all=true")
+        self._images.keep_only({item["Id"] for item in listing})
+        for item in listing:
             labels = item.get("Labels") or {}
             is_labeled = has_labels(labels) and item.get("State") != "exited"
             if is_labeled or _is_traefik(item):
@@ -212,13 +222,24 @@ class DockerSource:
             network_owner = None
             if mode == "container":
                 network_owner = await _get(session, f"/containers/{owner}/json")
-            image_labels = await _image_labels(session, document)
+            image_labels = await self._image_labels(session, document)
             details = Details.parse(document, network_owner or document, image_labels)
             if details.labels or container_id == self._own_id:
                 self._details[container_id] = details
                 return
         self._details.pop(container_id, None)
         self._signals.pop(container_id, None)
+
+    async def _image_labels(
+        self, session: aiohttp.ClientSession, container: Mapping[str, Any]
+    ) -> Mapping[str, str]:
+        """Return the labels of a labeled container's image, or none if it was never seen."""
+        if not container.get("Image") or not has_labels(container["Config"].get("Labels") or {}):
+            return {}
+        is_known = self._images.get(container["Id"]) is not None
+        if not is_known and (image := await _get(session, f"/images/{container['Image']}/json")):
+            self._images.remember(container["Id"], (image.get("Config") or {}).get("Labels") or {})
+        return self._images.get(container["Id"]) or {}
 
     async def _read_events(self, events: aiohttp.ClientResponse) -> None:
         async for line in events.content:
@@ -284,16 +305,6 @@ class DockerSource:
             self._last_error = reason
             effect = "" if self._published is None else " (known containers are still served)"
             _log.warning("cannot use the container engine at %s: %s%s", self._url, reason, effect)
-
-
-async def _image_labels(
-    session: aiohttp.ClientSession, container: Mapping[str, Any]
-) -> Mapping[str, str]:
-    """Return the labels of a labeled container's image, or none if there is no image."""
-    if not container.get("Image") or not has_labels(container["Config"].get("Labels") or {}):
-        return {}
-    image = await _get(session, f"/images/{container['Image']}/json") or {}
-    return (image.get("Config") or {}).get("Labels") or {}
 
 
 def _is_traefik(container: Mapping[str, Any]) -> bool:

@@ -27,17 +27,22 @@ LIST_TIMEOUT: Final = 10.0
 
 
 # The sources are imported lazily, because they need the libraries of the `containers` extra.
-def _docker_source(options: Options) -> Source:
+def _docker_source(host: Host) -> Source:
     from smartgw_hosts.containers.docker import DockerSource, find_engine
+    from smartgw_hosts.containers.image_labels import ImageLabels
 
-    return DockerSource(find_engine(os.environ))
+    # The installed service has its own user, who must own the file.
+    is_trial = host.options.check or host.options.install
+    images = ImageLabels(host.key.with_name(f"{host.key.name}.images"), saves=not is_trial)
+    return DockerSource(find_engine(os.environ), images)
 
 
-def _kubernetes_source(options: Options) -> Source:
+def _kubernetes_source(host: Host) -> Source:
     from smartgw_hosts.containers.kubernetes.credentials import load_credentials
     from smartgw_hosts.containers.kubernetes.namespaces import Namespaces
     from smartgw_hosts.containers.kubernetes.source import KubernetesSource
 
+    options = host.options
     node = options.node or os.environ.get("NODE_NAME", "")
     if not node:
         options.usage_error("pass --node or set $NODE_NAME; see `kubectl get nodes`")
@@ -95,7 +100,7 @@ def _create_agent(host: Host) -> tuple[Source, ContainerAgent]:
     try:
         from smartgw_hosts.containers.agent import ContainerAgent
 
-        source = _SOURCES[str(host.options.source)](host.options)
+        source = _SOURCES[str(host.options.source)](host)
     except ModuleNotFoundError as error:
         extra = "kubernetes" if host.options.source == "kubernetes" else "containers"
         raise CommandError(f"{error.name} is missing: {install_command(extra)}") from None
