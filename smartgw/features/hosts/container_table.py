@@ -12,7 +12,7 @@ _TABLE_FULL: Final = "this gateway has no room for more containers; raise discov
 
 
 class Tenancy:
-    """The tenants of apps and their quotas at one moment. This base class has only one tenant."""
+    """What the shared state says about apps at one moment. This base class has only one tenant."""
 
     def tenant_of(self, app_id: str, granted: tuple[str, ...]) -> str:
         """Return the tenant that an app's containers count toward, given their agent's patterns."""
@@ -21,6 +21,10 @@ class Tenancy:
     def max_containers(self, tenant: str) -> int | None:
         """Return how many containers a tenant's quota allows, or None if it has no quota."""
         return None
+
+    def awaits_route(self, app_id: str, path: str) -> bool:
+        """Return whether labels write an app's rules, and have no route for this path yet."""
+        return False
 
 
 class ContainerTable:

@@ -5,12 +5,13 @@ app and that app's tenant has room. Times are monotonic seconds.
 """
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from functools import cache, partial
 from itertools import takewhile
 from typing import Final
 
+from smartgw.features.apps.labeled_paths import MAX_PATHS
 from smartgw.features.hosts.container_table import ContainerTable
 from smartgw.features.hosts.registry.records import HostRecord, HostState
 from smartgw.routing.rules.document import path_group
@@ -70,6 +71,10 @@ class AgentContainers:
         self._invalid: tuple[ContainerProblem, ...] = ()
         self._refused: list[ContainerProblem] = []
         self._left_at: dict[str, float] = {}  # oldest first
+        self._guarded: dict[str, list[str]] = {}
+        """For each host without a path, the paths of its container that have a policy."""
+        self._awaited: dict[str, str] = {}
+        """The hosts that would serve such a path unguarded, because it has no route yet."""
         self._agent_state: tuple[object, ...] = ()
         self._is_stale = False
         self._is_truncated = False
@@ -131,14 +136,18 @@ class AgentContainers:
         before = self.entries
         self.entries = dict(self._accept(agent))
         self._forget_refused()
+        self._guarded = _guarded_paths(self.entries)
+        awaited_before, self._awaited = self._awaited, self._find_awaited()
         apps = frozenset(entry.app for entry in self.entries.values())
         self.needs_notice = self.needs_notice or not apps <= self.apps
         self.apps = apps
         changed = []
         for host_id, entry in self.entries.items():
-            if agent_changed or entry != before.get(host_id):
+            awaited = self._awaited.get(host_id, "")
+            has_changed = (entry, awaited) != (before.get(host_id), awaited_before.get(host_id, ""))
+            if agent_changed or has_changed:
                 self._left_at.pop(host_id, None)
-                record = _record(host_id, entry, agent, self.records.get(host_id), now)
+                record = _record(host_id, entry, agent, self.records.get(host_id), awaited, now)
                 if record != self.records.get(host_id):
                     self.records[host_id] = record
                     changed.append(host_id)
@@ -166,8 +175,18 @@ class AgentContainers:
     def _follow_tenants(self) -> None:
         """Adopt the current tenancy, in which apps may have moved to other tenants."""
         self._tenancy = self._table.tenancy
-        if any(self._tenant_of(app) != tenant for app, tenant in self._tenants.items()):
+        has_moved = any(self._tenant_of(app) != tenant for app, tenant in self._tenants.items())
+        if has_moved or self._find_awaited() != self._awaited:
             self._is_stale = True
+
+    def _find_awaited(self) -> dict[str, str]:
+        awaits_route = cache(self._table.tenancy.awaits_route)
+        return {
+            host_id: path
+            for host_id, paths in self._guarded.items()
+            for path in paths
+            if awaits_route(self.entries[host_id].app, path)
+        }
 
     def _has_room_changed(self) -> bool:
         """Return whether a refused container now fits, or an accepted one no longer does."""
@@ -255,6 +274,18 @@ class AgentContainers:
         self._left_at.pop(host_id, None)
 
 
+def _guarded_paths(entries: Mapping[str, ContainerEntry]) -> dict[str, list[str]]:
+    paths: dict[tuple[str, str], set[str]] = {}
+    for entry in entries.values():
+        if entry.path and entry.policy:
+            paths.setdefault((entry.source, entry.app), set()).add(entry.path)
+    return {
+        host_id: sorted(paths[entry.source, entry.app])[:MAX_PATHS]
+        for host_id, entry in entries.items()
+        if not entry.path and (entry.source, entry.app) in paths
+    }
+
+
 def _not_allowed(app_id: str) -> str:
     return (
         f"the agent's enrollment does not allow the app {app_id!a}; correct the smartgw.app label, "
@@ -274,7 +305,12 @@ def _policy_conflict(entry: ContainerEntry, invited: str) -> str:
 
 
 def _record(
-    host_id: str, entry: ContainerEntry, agent: HostRecord, before: HostRecord | None, now: float
+    host_id: str,
+    entry: ContainerEntry,
+    agent: HostRecord,
+    before: HostRecord | None,
+    awaited: str,
+    now: float,
 ) -> HostRecord:
     """Return the record of a listed container, which is healthy only while its agent is."""
     verified_at = None if before is None else before.verified_at
@@ -284,6 +320,9 @@ def _record(
     elif entry.unready_reason:
         state, reason = HostState.UNHEALTHY, entry.unready_reason
         detail = f"{entry.source} {_UNREADY_DETAILS[reason]}"
+    elif awaited:
+        state, reason = HostState.UNHEALTHY, APP_UNHEALTHY
+        detail = f"{entry.source} waits for the route that guards {awaited}; see: smartgw status"
     else:
         state, reason, detail = agent.state, agent.reason, entry.source
         verified_at = now if verified_at is None else verified_at

@@ -13,8 +13,9 @@ from smartgw.control.context import Context
 from smartgw.control.feature import Feature, PathParameter, Tag
 from smartgw.control.tenants.quotas import Quota
 from smartgw.control.tenants.records import is_tenant_deleted, tenant_in
+from smartgw.features.apps.labeled_paths import read_paths
 from smartgw.features.apps.preparation import needs_preparation
-from smartgw.features.apps.queries import app_tenant, apps_of_keys
+from smartgw.features.apps.queries import app_tenant, apps_of_keys, get_rules
 from smartgw.features.hosts.container_table import Tenancy
 from smartgw.features.hosts.feature import HostsFeature
 from smartgw.features.hosts.records import token_tenant, tokens_of_tenant
@@ -66,6 +67,10 @@ class StoredTenancy(Tenancy):
                 joined = sum(len(token.hosts) for token in tokens_of_tenant(self._state, tenant))
                 self._limits[tenant] = max(0, record.limit(Quota.HOSTS) - joined)
         return self._limits[tenant]
+
+    def awaits_route(self, app_id: str, path: str) -> bool:
+        stored = read_paths(get_rules(self._state, app_id))
+        return stored is not None and all(route.path != path for route in stored)
 
 
 class TenantsFeature(Feature):

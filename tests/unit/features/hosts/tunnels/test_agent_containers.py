@@ -8,12 +8,16 @@ from types import SimpleNamespace
 
 import pytest
 
+from smartgw.features.apps.labeled_paths import LabeledPath, write_paths
+from smartgw.features.apps.records import App, RulesHead, app_key, rules_key
 from smartgw.features.hosts.container_table import Tenancy
 from smartgw.features.hosts.dialed import TunneledHosts, TunnelId
 from smartgw.features.hosts.registry.grants import Grant
 from smartgw.features.hosts.tunnels import inventories
 from smartgw.features.hosts.tunnels.inventories import InventoryPoller
+from smartgw.features.tenants.feature import StoredTenancy
 from smartgw.routing.tunnels import PollCommand, PollResult
+from smartgw.state.config_state import ConfigState
 from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.messages import Description, Message, MessageKind, RejectionReason
 from smartgw_hosts.tunnel.handshake import TunnelHandshake
@@ -299,3 +303,25 @@ async def test_an_invalid_inventory_keeps_the_last_valid_one(table: Table) -> No
     assert list(table.hosts.containers("node")) == ["node.shop-1"]
     assert "must be a list" in table.problems()["agent node"]
     assert (await table.next_poll())[1].rejected
+
+
+def test_a_container_waits_for_the_route_of_its_guarded_path(table: Table) -> None:
+    def store(rules: bytes | None, now: float) -> dict[str, str]:
+        change = {app_key("shop"): App("shop")}
+        if rules is not None:
+            change[rules_key("shop")] = RulesHead("shop", rules)
+        table.hosts.set_tenancy(StoredTenancy(ConfigState().with_change(change)[0]))
+        table.tick(now)
+        return table.changes()
+
+    admin = replace(SHOP, name="shop-1-admin", path="/admin", policy="staff")
+    other = replace(SHOP, name="shop-2", source="container shop-2")
+    store(None, 0.0)
+    table.list(SHOP, admin, other, replace(other, name="shop-2-api", path="/api"))
+    waiting = {host_id for host_id, reason in table.changes().items() if reason != "verified"}
+    assert waiting == {"node.shop-1"}
+    assert store(write_paths([LabeledPath("/api")]), 1.0) == {}
+    assert store(write_paths([LabeledPath("/admin", "staff")]), 2.0) == {"node.shop-1": "verified"}
+    assert store(None, 3.0) == {"node.shop-1": "app_unhealthy"}
+    # The operator's own rules get no route from a label, so there is nothing to wait for.
+    assert store(b'{"routes": [{"name": "all"}]}', 4.0) == {"node.shop-1": "verified"}
