@@ -199,9 +199,14 @@ class AppPool:
             return await loop.create_unix_connection(factory, provider.address.socket)
         is_localhost = self.host == LOCALHOST
         settled = self._loopbacks.settled(self.port) if is_localhost else None
-        transport, protocol = await self._resolver.connect(
-            factory, settled or self.host, self.port, self.tls, self._server_name or self.host
-        )
+        try:
+            transport, protocol = await self._resolver.connect(
+                factory, settled or self.host, self.port, self.tls, self._server_name or self.host
+            )
+        except ConnectionRefusedError:
+            if is_localhost and self._loopbacks.follow(self.port):
+                return await self._open_transport(factory)
+            raise
         if provider is not None and self.tls is not None and provider.pinned_keys:
             tls = None if transport.is_closing() else transport.get_extra_info("ssl_object")
             key = None if tls is None else key_hash(tls)
@@ -210,8 +215,8 @@ class AppPool:
                 if key is None:
                     raise ConnectionResetError("the app's public key cannot be read")
                 raise KeyMismatch(f"has the key {format_pinned_key(key)}, which is not pinned")
-        if is_localhost and settled is None and (peer := transport.get_extra_info("peername")):
-            self._loopbacks.settle(self.port, peer[0])
+        if is_localhost and (peer := transport.get_extra_info("peername")):
+            self._loopbacks.connected(self.port, peer[0])
         return transport, protocol
 
     async def watch(self) -> None:

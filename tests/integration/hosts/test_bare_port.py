@@ -2,6 +2,7 @@
 
 import asyncio
 import errno
+import os
 import socket
 from pathlib import Path
 from unittest.mock import Mock
@@ -57,12 +58,13 @@ async def test_a_host_keeps_to_the_address_that_answered_first(
     with app:
         assert await reached_address(running) == "::1"
         other_program = socket.create_server(("127.0.0.1", port))
-        assert await reached_address(start_host(port, file)) == "::1"
+        running = start_host(port, file)
+        assert await reached_address(running) == "::1"
     with other_program:
         for pool in (running, start_host(port, file)):
             with pytest.raises(ConnectionRefusedError):
                 await reached_address(pool)
-        assert f"if it has moved from ::1 to 127.0.0.1, delete {file} and restart" in caplog.text
+        assert f"from ::1 to 127.0.0.1 and stays unreachable, delete {file} and" in caplog.text
 
         # A deploy to the port prefers the earlier address, but accepts the other.
         for expected in ("::1", "127.0.0.1"):
@@ -72,7 +74,40 @@ async def test_a_host_keeps_to_the_address_that_answered_first(
                 pool = start_host(port, file)
                 pool.provider.loopbacks.unsettle(port)
                 assert await reached_address(pool) == expected
-        assert file.read_text() == f"{port} 127.0.0.1\n"
+        assert file.read_text().startswith(f"{port} 127.0.0.1\n")
+
+
+def listen(ip: str, port: int) -> socket.socket:
+    try:
+        return socket.create_server(
+            (ip, port), family=socket.AF_INET6 if ":" in ip else socket.AF_INET
+        )
+    except OSError:
+        pytest.skip(f"this machine has no {ip}")
+
+
+@pytest.mark.skipif(not Path("/proc/net/tcp").exists(), reason="only Linux names a socket's owner")
+@pytest.mark.parametrize(
+    ("before", "after", "reached"),
+    [("127.0.0.1", "::1", "::1"), ("0.0.0.0", "::", "::1"), ("::1", "127.0.0.1", "127.0.0.1")],
+)
+async def test_a_host_follows_its_app_but_not_another_user(
+    tmp_path: Path, before: str, after: str, reached: str
+) -> None:
+    port, file = free_port(), tmp_path / "key.loopback"
+    running = start_host(port, file)
+    with listen(before, port):
+        assert await reached_address(running) != reached
+    saved = file.read_text()
+    with listen(after, port):
+        assert await reached_address(running) == reached
+        assert file.read_text().startswith(f"{port} {reached}\n")
+
+        file.write_text(saved)
+        assert await reached_address(start_host(port, file)) == reached
+        file.write_text(saved.replace(f"uid={os.getuid()}", f"uid={os.getuid() + 1}"))
+        with pytest.raises(ConnectionRefusedError):
+            await reached_address(start_host(port, file))
 
 
 def test_a_machine_without_ipv6_tries_only_ipv4(monkeypatch: pytest.MonkeyPatch) -> None:
