@@ -30,6 +30,8 @@ from smartgw_hosts.protocol.challenge import Proof, Verdict
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 
 _TIMEOUT_SECONDS = 5.0
+_CONNECT_SECONDS: Final = 4.0
+"""A service has no alternative to move on to, so TCP gets the time to repeat a lost packet."""
 _MAX_BODY: Final = 1 << 20
 _MAX_IN_FLIGHT = 2_000
 """Maximum auth requests in flight across all apps."""
@@ -123,7 +125,12 @@ class _ServicePool(ExchangePool):
 
     async def connect(self, endpoint: PoolEndpoint, prove: bool) -> UpstreamConnection:
         connection = await self.pools.dialer.dial_url(
-            self._url, None, self._networks, self._tenant, allow_cluster_ips=True
+            self._url,
+            None,
+            self._networks,
+            self._tenant,
+            allow_cluster_ips=True,
+            min_timeout=_CONNECT_SECONDS,
         )
         connection.handler = self._services
         connection.names = self._services.names

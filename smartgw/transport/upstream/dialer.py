@@ -269,6 +269,7 @@ class Dialer:
         ca: str | None = None,
         *,
         allow_cluster_ips: bool = False,
+        min_timeout: float = 0.0,
     ) -> UpstreamConnection:
         """Open a connection to an upstream URL.
 
@@ -276,6 +277,7 @@ class Dialer:
             pinned: the hash of the key that the server must have, instead of a valid certificate.
             networks, allow_cluster_ips: see `allowed`.
             ca: PEM certificates that replace the default CAs.
+            min_timeout: seconds to allow even if `upstream.connect_timeout` is shorter.
 
         Raises:
             ConnectFailed: nothing was sent.
@@ -309,6 +311,7 @@ class Dialer:
             allowed=allowed,
             connect=connect,
             prove=False,
+            min_timeout=min_timeout,
         )
 
     def allowed(
@@ -400,21 +403,21 @@ class Dialer:
         connect: Connect,
         *,
         prove: bool,
+        min_timeout: float = 0.0,
     ) -> UpstreamConnection:
         """Try each IP address of a hostname, and return the first verified connection.
 
         Raises the ConnectFailed of the last attempt.
         """
-        deadline = self._loop.time() + self._connect_timeout
+        seconds = max(self._connect_timeout, min_timeout)
+        deadline = self._loop.time() + seconds
         failures: dict[str, ConnectFailed] = {}
         while True:
-            addresses = await self._resolve(resolver, name, owner, allowed, prove)
+            addresses = await self._resolve(resolver, name, owner, allowed, prove, seconds)
             untried = [ip for ip in addresses if ip not in failures][:_MAX_ADDRESSES]
             for ip in untried:
                 try:
-                    connection = await self._connect_and_verify(
-                        ip, connect, self._connect_timeout / len(untried)
-                    )
+                    connection = await self._connect_and_verify(ip, connect, seconds / len(untried))
                 except ConnectFailed as failed:
                     if failed.verdict.refusal in (
                         ChallengeRefusal.STALE,
@@ -433,11 +436,17 @@ class Dialer:
             # The name may have moved, so after a failure the resolver looks it up again.
 
     async def _resolve(
-        self, resolver: CachingResolver, name: str, owner: str, allowed: AddressFilter, prove: bool
+        self,
+        resolver: CachingResolver,
+        name: str,
+        owner: str,
+        allowed: AddressFilter,
+        prove: bool,
+        seconds: float,
     ) -> Sequence[str]:
         """Return the allowed addresses of a name, at least one. Raises ConnectFailed."""
         try:
-            async with asyncio.timeout(self._connect_timeout):
+            async with asyncio.timeout(seconds):
                 return allowed(await resolver.resolve(name, owner, proven=prove))
         except AddressRefused as refused:
             raise ConnectFailed(Verdict(Proof.ADDRESS_REFUSED, refused.reason)) from None

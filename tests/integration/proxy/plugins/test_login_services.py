@@ -84,6 +84,19 @@ async def running(
             await until(lambda: site.closed == site.accepted)
 
 
+async def test_connecting_may_take_longer_than_to_a_host(monkeypatch: pytest.MonkeyPatch) -> None:
+    connect = Dialer._open
+
+    async def connect_after_a_lost_packet(dialer: Dialer, **options: Any) -> asyncio.Transport:
+        await asyncio.sleep(2 * dialer._connect_timeout)
+        return await connect(dialer, **options)
+
+    monkeypatch.setattr(Dialer, "_open", connect_after_a_lost_packet)
+    async with running(OK) as site:
+        site.gateway.proxy.targets.pools.dialer._connect_timeout = 0.02
+        assert await site.visit() == ADMITTED
+
+
 async def test_requests_share_a_connection_whatever_the_framing() -> None:
     early_hints = b"HTTP/1.1 103 Early Hints\r\n\r\n"
     responses = (
