@@ -78,6 +78,11 @@ class Trust:
         return self.audience is Audience.NOBODY
 
     @property
+    def is_public(self) -> bool:
+        """Whether the chain leads to a root in the trust store."""
+        return self.audience is Audience.EVERYONE
+
+    @property
     def needs_cdn(self) -> bool:
         """Whether the chain works only for visitors who come through a CDN."""
         return self.audience is Audience.CDN

@@ -7,7 +7,9 @@ from smartgw.features.apps.queries import name_holder
 from smartgw.features.domains.records import DomainClaim, get_claim
 from smartgw.routing.snapshot import MAX_REDIRECTS
 from smartgw.state.config_state import ConfigState, StateChange
+from smartgw.state.effects import Effect
 from smartgw.state.interface import ChangeRefused
+from smartgw.state.kinds import key_of
 
 
 def with_mapping(claim: DomainClaim, mapped: bool | None) -> DomainClaim:
@@ -16,6 +18,17 @@ def with_mapping(claim: DomainClaim, mapped: bool | None) -> DomainClaim:
     A claim that has never been mapped is only reserved, and needs no pause.
     """
     return claim if mapped is None else replace(claim, paused=claim.mapped and not mapped)
+
+
+def going_offline(claim: DomainClaim | None, mapped: bool | None) -> Effect | None:
+    """Return the effect of a file that pauses a live domain, and may only mean to reserve it."""
+    if mapped is not False or claim is None or not claim.served or claim.paused:
+        return None
+    text = (
+        f"{claim.domain} is live, and mapped = false would take it offline; remove that field to "
+        "keep serving it"
+    )
+    return Effect(key_of(claim), "removed", text, needs_force=True)
 
 
 def check_redirects(state: ConfigState, change: StateChange) -> None:

@@ -45,9 +45,15 @@ def _certificate_step(
 ) -> str | None:
     if coverage.is_valid(now) and not coverage.key_error:
         trust = coverage.trust
-        if trust is None or routing.proxied or not (trust.is_rejected or trust.needs_cdn):
+        if trust is None or routing.proxied or trust.is_public:
             return None
-        return "Provide a certificate that browsers accept."
+        step = f"Provide a certificate that browsers accept, because {trust.problem}."
+        if trust.is_rejected or trust.needs_cdn:
+            return step
+        # A company's own root looks the same as that of a staging CA, which nobody trusts.
+        return (
+            f"{step} If your visitors trust that root, have it added to the gateways' trust store."
+        )
     if not coverage.managed or failure_code(coverage.error) in _INDEPENDENT_OF_ROUTING:
         return certificate.next_step or ""
     if not coverage.error:

@@ -66,7 +66,7 @@ from smartgw.features.domains.api.claims import (
 from smartgw.features.domains.api.models import DomainWrite
 from smartgw.features.domains.names import canonical_domain
 from smartgw.features.domains.records import DomainClaim, get_claim
-from smartgw.features.domains.serving import with_mapping
+from smartgw.features.domains.serving import going_offline, with_mapping
 from smartgw.features.domains.shared_target import SharedTarget
 from smartgw.features.hosts.api.enrollments import enrollment_of, with_creator
 from smartgw.features.hosts.api.models import EnrollmentWrite
@@ -420,11 +420,12 @@ class ChangeDocument:
             return {key: None if before is None else released_claim(before)}
         domain = requested.domain
         source = self.sources.get(key)
+        mapped = None if key in self.stateless else requested.admits_visitors
         if self.expected.get(key) is None and key not in self.undone:
             for claim in (before, get_claim(desired, domain, source) if source else None):
-                if effect := relabeling(claim, requested):
-                    warn(desired, effect)
-        mapped = None if key in self.stateless else requested.admits_visitors
+                for effect in (relabeling(claim, requested), going_offline(claim, mapped)):
+                    if effect is not None:
+                        warn(desired, effect)
         if source is not None and name_holder(desired, domain) == source != requested.app_id:
             claim, released = moved_claims(desired, domain, source, requested.app_id, self.contents)
             claim = replace(claim, labels=requested.labels, redirect_to=requested.redirect_to)

@@ -155,6 +155,11 @@ async def test_a_pause_survives_a_move_and_going_back(gateway):
 
 async def test_apply_changes_a_pause_only_if_it_names_the_field(gateway):
     domain, target = await live_domain(gateway), await live_domain(gateway)
+    pausing = {"domains": {domain.name: {"app": "shop", "mapped": False}}}
+    refused = await gateway.call("POST changes", pausing)
+    assert (refused.status, await domain.visit()) == (409, SERVED)
+    assert "would take it offline" in refused.body["error"]["message"]
+    await gateway.ok("POST changes", pausing | {"force": True})
     await domain.apply(mapped=False)
     await domain.apply(redirect_to=target.name)
     assert await domain.visit() == PAUSED
