@@ -6,7 +6,6 @@ validation does not delay other orders.
 
 import contextlib
 import json
-import math
 import re
 import ssl
 import threading
@@ -14,7 +13,6 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
-from email.utils import parsedate_to_datetime
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -41,6 +39,7 @@ from smartgw_certs.schedule import (
     RetryDecision,
     Step,
     decide_retry,
+    retry_seconds,
 )
 from smartgw_certs.system_trust import TrustAdapter
 
@@ -442,7 +441,7 @@ class _Connection:
         return pending
 
     def _record_response(self, response: Any, *_: object, **__: object) -> None:
-        wait = _retry_seconds(response.headers.get("Retry-After", ""), time.time())
+        wait = retry_seconds(response.headers.get("Retry-After", ""), time.time())
         self._last = _ResponseInfo(response.status_code, wait)
         if response.status_code >= 400:
             self._last.detail = f"the CA responded with status {response.status_code}"
@@ -482,16 +481,6 @@ class _Connection:
             # A failed challenge has the same type, but there the cause is the domain.
             detail = f"the CA refused the request: {detail}"
         return OrderFailed(detail, outcome, about_account=about_account)
-
-
-def _retry_seconds(header: str, now: float) -> int:
-    """Parse Retry-After, which is a delay or a date (RFC 9110 10.2.3). Return 0 if invalid."""
-    try:
-        if header.isdecimal():
-            return int(header)
-        return max(0, math.ceil(parsedate_to_datetime(header).timestamp() - now))
-    except ValueError, OverflowError:
-        return 0
 
 
 def _network_cause(error: BaseException) -> str:

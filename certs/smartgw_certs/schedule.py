@@ -3,8 +3,10 @@
 The renewal time depends only on the certificate, so all gateways compute the same time.
 """
 
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass
+from email.utils import parsedate_to_datetime
 from enum import StrEnum
 from hashlib import sha256
 from typing import Final
@@ -261,3 +263,13 @@ def decide_retry(
     if error_type == "rateLimited" or status == 429:
         return RetryDecision(NextAction.RETRY_LATER, min(retry_after, MAX_RETRY_DELAY))
     return RetryDecision(NextAction.RETRY_LATER)
+
+
+def retry_seconds(header: str, now: float) -> int:
+    """Parse Retry-After, which is a delay or a date (RFC 9110 10.2.3). Return 0 if invalid."""
+    try:
+        if header.isdecimal():
+            return int(header)
+        return max(0, math.ceil(parsedate_to_datetime(header).timestamp() - now))
+    except ValueError, OverflowError:
+        return 0

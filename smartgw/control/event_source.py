@@ -16,6 +16,7 @@ class Observation:
     Attributes:
         subject: Identifies the subject within its source.
         state: One of the source's `states`, or None while it is not known.
+        broader_state: A state that includes `state`, for webhooks that do not list that one.
         audience: The tenants whose webhooks get the event. None stands for the platform.
         identity: The JSON fields of all events about the subject, including the final one.
         details: Returns further JSON fields. Called only if there is an event.
@@ -25,6 +26,7 @@ class Observation:
 
     subject: str
     state: str | None
+    broader_state: str = ""
     reason: str = ""
     audience: tuple[str | None, ...]
     identity: Mapping[str, Any]

@@ -12,7 +12,7 @@ from smartgw.base import slices
 from smartgw.base.os import memory
 from smartgw.control.api.responses import rfc3339
 from smartgw.control.event_source import EventSource, Observation
-from smartgw.features.webhooks.queue import SUMMARY, Entry, Event, Queue, WebhookDelivery
+from smartgw.features.webhooks.queue import SUMMARY, Entry, Event, Failure, Queue, WebhookDelivery
 
 RETENTION_SECONDS: Final = 3 * 86_400
 MAX_RETRY_SECONDS: Final = 300
@@ -25,7 +25,7 @@ SUBJECTS_PER_SLICE: Final = 50
 SUBJECTS_PER_FREEZE: Final = 500
 """After how many more subjects a growing table is excluded from garbage collection."""
 
-Send = Callable[[Event], Awaitable[str | None]]
+Send = Callable[[Event], Awaitable[Failure | None]]
 """Makes one attempt to deliver an event, and returns why it failed, or None."""
 _Key = tuple[str, str]
 """The name of a source, and a subject."""
@@ -54,6 +54,7 @@ class Outbox:
         """Restarts in each `reconcile`, so that a single change overtakes a mass of changes."""
         self._retry_delays: dict[_Key, int] = {}
         self._is_accepting = False
+        self._paused_until = 0.0
         self._stores = 0
 
     async def load(self) -> None:
@@ -100,8 +101,9 @@ class Outbox:
         old = self._entries.get((source.name, seen.subject))
         has_changed = old is None or (old.state, old.reason) != (seen.state, seen.reason)
         events = () if old is None else old.events
-        event_type = f"{source.name}.{seen.state}"
-        if has_changed and seen.state and self._wants(event_type):
+        types = (f"{source.name}.{state}" for state in (seen.state, seen.broader_state) if state)
+        event_type = next(filter(self._wants, types), None)
+        if has_changed and event_type is not None:
             data = {**seen.details(), **seen.identity}
             event_id = f"msg_{secrets.token_hex(16)}"
             events = (*events, Event(id=event_id, type=event_type, time=now, data=data))
@@ -124,28 +126,32 @@ class Outbox:
 
     async def deliver(self, now: float) -> bool:
         """Attempt a few events that are due. Return whether to continue without a pause."""
+        if now < self._paused_until:
+            return False
         limit = CONCURRENT_EVENTS if self._is_accepting else 1
         keys: list[_Key] = []
         while self._schedule and self._schedule[0][0] <= now and len(keys) < limit:
             keys.append(heapq.heappop(self._schedule)[-1])
-        errors = await asyncio.gather(*(self._send(self._entries[key].events[0]) for key in keys))
+        failures = await asyncio.gather(*(self._send(self._entries[key].events[0]) for key in keys))
         await asyncio.gather(
-            *map(partial(self._record_attempt, now=now), keys, errors, strict=True)
+            *map(partial(self._record_attempt, now=now), keys, failures, strict=True)
         )
         if keys and not self._retry_delays:
             self._update_summary(failing_since=None, error=None)
-        self._is_accepting = None in errors
+        self._is_accepting = None in failures
         return self._is_accepting
 
-    async def _record_attempt(self, key: _Key, error: str | None, now: float) -> None:
+    async def _record_attempt(self, key: _Key, failure: Failure | None, now: float) -> None:
         entry = self._entries[key]
-        if error is None:
+        if failure is not None and failure.pause:
+            self._paused_until = max(self._paused_until, now + failure.pause)
+        if failure is None:
             self._update_summary(last_success_at=rfc3339(now))
         elif now - entry.events[0].time > RETENTION_SECONDS:
             self._update_summary(dropped=self.summary.dropped + 1)
         else:
             since = self.summary.failing_since or rfc3339(now)
-            self._update_summary(failing_since=since, error=error)
+            self._update_summary(failing_since=since, error=failure.error)
             delay = self._retry_delays.get(key, 1)
             self._retry_delays[key] = min(2 * delay, MAX_RETRY_SECONDS)
             heapq.heappush(self._schedule, (now + delay, 0, key))

@@ -8,7 +8,7 @@ that webhooks cannot evict each other's events.
 import asyncio
 import hashlib
 from collections.abc import Mapping
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from pydantic import Field
 
@@ -43,6 +43,13 @@ class Event(Model):
     type: str
     time: float
     data: Mapping[str, Any]
+
+
+class Failure(NamedTuple):
+    """Why an attempt failed, and for how many seconds the endpoint wants no request at all."""
+
+    error: str
+    pause: float = 0.0
 
 
 class Entry(Model):

@@ -6,6 +6,7 @@ import time
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from datetime import UTC, datetime
+from http import HTTPStatus
 from ipaddress import ip_network
 from typing import Final
 from urllib.parse import urlsplit
@@ -21,12 +22,13 @@ from smartgw.control.api.responses import rfc3339
 from smartgw.control.context import Context
 from smartgw.control.tenants.records import tenant_in
 from smartgw.features.apps.queries import app_tenant, name_holder, serving_app
-from smartgw.features.webhooks.queue import Event
+from smartgw.features.webhooks.queue import Event, Failure
 from smartgw.features.webhooks.records import Webhook, origin_of, webhook_key
 from smartgw.routing.rules.egress import Networks
 from smartgw.settings.keys import load_encryptor
 from smartgw.settings.values import split_host_port
 from smartgw.transport.upstream.dialer import url_owner
+from smartgw_certs.schedule import retry_seconds
 from smartgw_hosts.protocol.addresses import AddressRefused
 
 TIMEOUT_SECONDS: Final = 15
@@ -35,6 +37,15 @@ _SLOW_FRACTION: Final = 0.2
 _MAX_REQUESTS: Final = 64
 """The limit on concurrent requests, which applies separately to slow webhooks and to the others."""
 _MAX_REQUESTS_PER_TENANT: Final = 4
+_MAX_PAUSE_SECONDS: Final = 3_600
+_GONE_PAUSE_SECONDS: Final = 300
+"""A retired app or a proxy can send 410 for a while, so it must not end the alerts for good."""
+
+
+def requested_pause(status: int, retry_after: str, now: float) -> float:
+    """Return for how many seconds an endpoint that has refused an event gets no other."""
+    default = _GONE_PAUSE_SECONDS if status == HTTPStatus.GONE else 0
+    return min(retry_seconds(retry_after, now) or default, _MAX_PAUSE_SECONDS)
 
 
 def check_ip_in_url(context: Context, webhook: Webhook) -> None:
@@ -96,35 +107,38 @@ class Sender:
         self._slow_webhooks: set[str] = set()
         self._tenant_slots = WeakValueDictionary[str | None, asyncio.Semaphore]()
 
-    async def send(self, webhook_id: str, event: Event) -> str | None:
+    async def send(self, webhook_id: str, event: Event) -> Failure | None:
         """Make one attempt. Return why it failed, without quoting the URL or the response."""
         # A key rotation rewrites the record, so it is read for each attempt.
         state = self._context.state
         if (webhook := state.get(webhook_key(webhook_id), Webhook)) is None:
-            return "the webhook was deleted"
+            return Failure("the webhook was deleted")
         if webhook.tenant is not None and tenant_in(state, webhook.tenant).suspended:
-            return "the tenant is suspended"
+            return Failure("the tenant is suspended")
         own_slots = self._tenant_slots.setdefault(
             webhook.tenant, asyncio.Semaphore(_MAX_REQUESTS_PER_TENANT)
         )
         try:
             async with own_slots, self._shared_slot(webhook_id), asyncio.timeout(TIMEOUT_SECONDS):
-                status = await self._post(webhook, event)
+                status, retry_after = await self._post(webhook, event)
         except TimeoutError:
-            return f"the endpoint did not respond within {TIMEOUT_SECONDS} s"
+            return Failure(f"the endpoint did not respond within {TIMEOUT_SECONDS} s")
         except DecryptionError as error:
-            return f"the signing secret is {error}"
+            return Failure(f"the signing secret is {error}")
         except AddressRefused as refusal:
-            return str(refusal)[:500]
+            return Failure(str(refusal)[:500])
         except aiohttp.ClientConnectorDNSError:
-            return "the endpoint's hostname does not resolve"
+            return Failure("the endpoint's hostname does not resolve")
         except aiohttp.ClientConnectorCertificateError:
-            return "the endpoint's certificate is not trusted"
+            return Failure("the endpoint's certificate is not trusted")
         except aiohttp.ClientConnectorError:
-            return "cannot connect to the endpoint"
+            return Failure("cannot connect to the endpoint")
         except aiohttp.ClientError, OSError, ValueError:
-            return "the endpoint sent no valid HTTP response"
-        return None if 200 <= status < 300 else f"the endpoint responded with {status}"
+            return Failure("the endpoint sent no valid HTTP response")
+        if 200 <= status < 300:
+            return None
+        pause = requested_pause(status, retry_after, time.time())
+        return Failure(f"the endpoint responded with {status}", pause)
 
     def forget(self, webhook_id: str) -> None:
         """Discard what is known about a webhook that this gateway no longer serves."""
@@ -142,7 +156,8 @@ class Sender:
                 else:
                     self._slow_webhooks.discard(webhook_id)
 
-    async def _post(self, webhook: Webhook, event: Event) -> int:
+    async def _post(self, webhook: Webhook, event: Event) -> tuple[int, str]:
+        """Return the status of the response, and its Retry-After header."""
         context = self._context
         dialer = context.data_plane.local.pools.dialer
         check_ip_in_url(context, webhook)
@@ -167,7 +182,7 @@ class Sender:
             new_session(resolve, tls=dialer.tls_for_urls(None), keep_alive=False) as session,
             session.post(url.geturl(), data=body, headers=headers, allow_redirects=False) as reply,
         ):
-            return reply.status
+            return reply.status, reply.headers.get("Retry-After", "")
 
     def _signed_headers(self, webhook: Webhook, event_id: str, body: bytes) -> dict[str, str]:
         if self._encryptor is None:

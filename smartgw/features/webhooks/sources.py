@@ -129,6 +129,7 @@ class DomainEvents:
         return Observation(
             subject=f"{claim.domain} {claim.app_id}",
             state=state,
+            broader_state=LiveState.PENDING.value if state == READY_TO_SWITCH else "",
             reason=reason,
             audience=(None, tenant),
             identity={

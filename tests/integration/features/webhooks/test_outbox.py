@@ -11,7 +11,7 @@ import pytest
 from smartgw.control.event_source import EventSource, Observation
 from smartgw.features.webhooks import outbox as outbox_module
 from smartgw.features.webhooks.outbox import RETENTION_SECONDS, Outbox
-from smartgw.features.webhooks.queue import Event, Queue, queue_bucket
+from smartgw.features.webhooks.queue import Event, Failure, Queue, queue_bucket
 from smartgw.state.jetstream import JetStreamError
 from smartgw.state.keyvalue import KeyValue, NatsRequester
 from smartgw_hosts.nats_client.client import NatsClient
@@ -41,15 +41,15 @@ async def bucket(server: Nats) -> AsyncIterator[KeyValue]:
 
 
 class Leader:
-    """An outbox whose endpoint rejects all events about the subject `bad`."""
+    """An outbox whose endpoint rejects all events about the subjects `bad` and `busy`."""
 
     def __init__(self, bucket: KeyValue, webhook_id: str) -> None:
         self.outbox = Outbox(Queue(bucket, webhook_id), lambda _: True, self._send)
         self._attempts: list[str] = []
 
-    async def _send(self, event: Event) -> str | None:
+    async def _send(self, event: Event) -> Failure | None:
         self._attempts.append(f"{event.data['name']} {event.type.removeprefix('lamp.')}")
-        return "rejected" if event.data["name"] == "bad" else None
+        return {"bad": Failure("rejected"), "busy": Failure("later", 10)}.get(event.data["name"])
 
     async def observe(self, source: EventSource = SOURCE, **states: str | None) -> None:
         observed = {
@@ -119,6 +119,31 @@ async def test_a_rejected_event_backs_off_alone_and_expires(bucket: KeyValue) ->
     assert leader.outbox.summary.error == "rejected"
     await leader.attempts(RETENTION_SECONDS + 1)
     assert (leader.outbox.summary.pending, leader.outbox.summary.dropped) == (0, 1)
+
+
+async def test_a_requested_pause_holds_all_events_and_loses_none(bucket: KeyValue) -> None:
+    leader = await lead(bucket)
+    await leader.observe(busy="on")
+    assert await leader.attempts(0) == ["busy on"]
+    await leader.observe(busy="on", good="on")
+    assert [now for now in range(10) if await leader.attempts(now)] == []
+    assert await leader.attempts(10) == ["good on", "busy on"]
+
+
+@pytest.mark.parametrize(
+    ("types", "expected"),
+    [(["lamp.on"], ["a on"]), (["lamp.on", "lamp.dim"], ["a dim"]), (["lamp.off"], [])],
+)
+async def test_a_webhook_gets_the_most_specific_type_that_it_lists(
+    bucket: KeyValue, types: list[str], expected: list[str]
+) -> None:
+    leader = Leader(bucket, "one")
+    leader.outbox = Outbox(Queue(bucket, "one"), types.__contains__, leader._send)
+    seen = Observation(
+        subject="a", state="dim", broader_state="on", audience=(), identity={"name": "a"}
+    )
+    await leader.outbox.reconcile(SOURCE, {"a": seen}, 0)
+    assert await leader.attempts() == expected
 
 
 async def test_a_full_queue_drops_only_its_own_oldest_events(bucket: KeyValue) -> None:

@@ -15,10 +15,10 @@ EVENT = Event(id="msg_1", type="domain.live", time=0, data={})
 
 
 class SimulatedSender(sender.Sender):
-    async def _post(self, webhook: Webhook, event: Event) -> int:
+    async def _post(self, webhook: Webhook, event: Event) -> tuple[int, str]:
         if "silent" in webhook.key:
             await asyncio.Event().wait()
-        return 204
+        return 204, ""
 
 
 async def test_silent_endpoints_of_many_tenants_delay_only_each_other(
@@ -40,3 +40,18 @@ async def test_silent_endpoints_of_many_tenants_delay_only_each_other(
         assert await asyncio.wait_for(send("healthy", EVENT), 5) is None
     finally:
         await cancel_and_wait(*retries)
+
+
+@pytest.mark.parametrize(
+    ("status", "retry_after", "pause"),
+    [
+        (500, "", 0),
+        (429, "soon", 0),
+        (429, "120", 120),
+        (503, "Thu, 01 Jan 1970 00:01:00 GMT", 60),
+        (503, "9" * 30, 3_600),
+        (410, "", 300),
+    ],
+)
+def test_an_endpoint_can_ask_for_a_pause(status: int, retry_after: str, pause: int) -> None:
+    assert sender.requested_pause(status, retry_after, now=0) == pause
