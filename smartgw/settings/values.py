@@ -5,6 +5,7 @@ import pwd
 import re
 import ssl
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from ipaddress import IPv4Network, IPv6Network, ip_address, ip_network
 from pathlib import Path
@@ -178,6 +179,14 @@ def _host_port(value: str) -> str:
             f"{shown(value)} is not host:port",
             'write "0.0.0.0:8080", or "[::]:8080" for IPv6, with a port up to 65535',
         )
+    return value
+
+
+def _with_dns_port(value: object) -> object:
+    if isinstance(value, str):
+        with suppress(ValueError):
+            address = ip_address(value.removeprefix("[").removesuffix("]"))
+            return f"{address}:53" if address.version == 4 else f"[{address}]:53"
     return value
 
 
@@ -428,6 +437,7 @@ DnsName = Annotated[str, AfterValidator(_dns_name)]
 HostPort = Annotated[str, AfterValidator(_host_port)]
 PortRange = Annotated[str, AfterValidator(_port_range)]
 AddressPort = Annotated[HostPort, AfterValidator(_address)]
+DnsServer = Annotated[AddressPort, BeforeValidator(_with_dns_port)]
 Network = Annotated[IPv4Network | IPv6Network, BeforeValidator(_network)]
 Cdn = Annotated[str, AfterValidator(_cdn)]
 Networks = Annotated[tuple[Network, ...], AfterValidator(unique)]

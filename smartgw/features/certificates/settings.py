@@ -7,8 +7,8 @@ from typing import Annotated, Any
 from pydantic import AfterValidator, Field
 
 from smartgw.settings.values import (
-    AddressPort,
     Count,
+    DnsServer,
     Email,
     FeatureSection,
     FilePath,
@@ -90,7 +90,7 @@ class DnsUpdates(Section):
     """An externally hosted zone that accepts dynamic updates (RFC 2136)."""
 
     zone: Text = Field(examples=["smart-app.example"], description="Name of the zone.")
-    server: AddressPort = Field(
+    server: DnsServer = Field(
         examples=["192.0.2.53:53"], description="IP address and port of the zone's primary server."
     )
     key_name: Text = Field(

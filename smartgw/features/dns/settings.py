@@ -8,6 +8,7 @@ from pydantic import AfterValidator, BeforeValidator, Field, model_validator
 
 from smartgw.settings.values import (
     AddressPort,
+    DnsServer,
     FeatureSection,
     NeedsRestart,
     PerMachine,
@@ -75,7 +76,7 @@ class DnsConfig(FeatureSection):
             "retry over TCP. A low value may affect large resolvers that do not use DNS cookies."
         ),
     )
-    resolvers: Annotated[tuple[AddressPort, ...], AfterValidator(unique)] = Field(
+    resolvers: Annotated[tuple[DnsServer, ...], AfterValidator(unique)] = Field(
         default=(),
         max_length=8,
         examples=[["10.0.0.53:53"]],

@@ -4,7 +4,7 @@ from typing import Annotated
 
 from pydantic import AfterValidator, Field
 
-from smartgw.settings.values import AddressPort, FeatureSection, Networks, unique
+from smartgw.settings.values import DnsServer, FeatureSection, Networks, unique
 
 
 class DomainsConfig(FeatureSection):
@@ -13,7 +13,7 @@ class DomainsConfig(FeatureSection):
     name = "domains"
     after = "dns"
 
-    resolvers: Annotated[tuple[AddressPort, ...], AfterValidator(unique)] = Field(
+    resolvers: Annotated[tuple[DnsServer, ...], AfterValidator(unique)] = Field(
         default=(),
         max_length=8,
         examples=[["10.0.0.53:53"]],

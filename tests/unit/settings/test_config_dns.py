@@ -58,3 +58,8 @@ def test_secondaries_are_refused_with_the_line_and_the_alternative(tmp_path: Pat
     path.write_text(f'{BASE}[[dns.secondary]]\naddresses = ["198.51.100.53:53"]\n')
     with pytest.raises(ConfigError, match=r"(?s):4\b.*dns\.secondary.*DNS server on several"):
         load_config(path, {})
+
+
+def test_a_resolver_without_a_port_has_port_53() -> None:
+    config = DnsConfig.model_validate({"resolvers": ["10.0.0.53", "::1", "[::2]", "[::3]:5353"]})
+    assert config.resolvers == ("10.0.0.53:53", "[::1]:53", "[::2]:53", "[::3]:5353")

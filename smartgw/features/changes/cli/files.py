@@ -201,12 +201,22 @@ def read_references(value: Any, folder: Path) -> Any:
     if isinstance(value, dict):
         return {name: read_references(item, folder) for name, item in value.items()}
     if isinstance(value, list):
-        return [read_references(item, folder) for item in value]
+        return [each for item in value for each in _read_items(item, folder)]
     if not isinstance(value, str) or not value.startswith("@"):
         return value
     if value.startswith("@@"):
         return value[1:]
     return read_file(folder / value[1:])
+
+
+def _read_items(item: Any, folder: Path) -> list[Any]:
+    """Return what an item of a list stands for. A file has one on each line, unless it is PEM."""
+    content = read_references(item, folder)
+    is_file = isinstance(item, str) and item.startswith("@") and not item.startswith("@@")
+    if not is_file or "-----BEGIN" in content:
+        return [content]
+    lines = (line.strip() for line in content.splitlines())
+    return [line for line in lines if line and not line.startswith("#")]
 
 
 def prune_options(args: argparse.Namespace) -> dict[str, Any]:

@@ -6,7 +6,7 @@ from unittest.mock import Mock
 import pytest
 
 from smartgw.client.errors import CommandError
-from smartgw.features.changes.cli.files import ChangeFiles
+from smartgw.features.changes.cli.files import ChangeFiles, read_references
 
 
 @pytest.fixture
@@ -68,3 +68,13 @@ def test_an_empty_file_prunes_nothing_without_force(folder):
     files.send(api, manager="site")
     files.send(api, manager="site", prune=True, force=True)
     assert api.request.call_count == 2
+
+
+def test_a_file_in_a_list_has_an_item_on_each_line(tmp_path):
+    pem = "-----BEGIN PUBLIC KEY-----\nAAAA\n-----END PUBLIC KEY-----\n"
+    (tmp_path / "key.pem").write_text(pem)
+    (tmp_path / "ips.txt").write_bytes(b"# CDN\r\n192.0.2.0/24\r\n\r\n2001:db8::/32\r\n")
+    values = {"list": ["cloudflare", "@ips.txt", "@@at", "@key.pem"], "text": "@ips.txt"}
+    read = read_references(values, tmp_path)
+    assert read["list"] == ["cloudflare", "192.0.2.0/24", "2001:db8::/32", "@at", pem]
+    assert read["text"].startswith("# CDN")
