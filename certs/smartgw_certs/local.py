@@ -19,6 +19,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 _ROOT_LIFETIME: Final = timedelta(days=3_650)
 LEAF_LIFETIME: Final = timedelta(days=90)
 _CLOCK_SKEW: Final = timedelta(hours=1)
+_MAX_COMMON_NAME: Final = 64
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,7 +75,7 @@ def load_local_ca(root: bytes, key: bytes) -> LocalCa:
 def new_local_ca(name: str, domain: str, now: float) -> LocalCa:
     """Create a private CA for a domain and its subdomains."""
     key = ec.generate_private_key(ec.SECP256R1())
-    subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
+    subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name[:_MAX_COMMON_NAME])])
     usage = dict.fromkeys(
         (
             "digital_signature",

@@ -10,6 +10,7 @@ from typing import Final, NamedTuple
 from smartgw.features.certificates.probes.findings import CDN_FIXES
 from smartgw.features.domains.hints import ASK_SUPPORT, PLATFORM_FAULT
 
+INTERNAL_ERROR: Final = "internal error"
 PAUSED: Final = "orders are paused, because the CA is not accepting them"
 _WITHHELD: Final = "order_failed"
 _POINT_DNS: Final = "point the name's DNS records to the gateways, and remove any other addresses"
@@ -81,6 +82,7 @@ FIXES: Final[dict[str, str | None]] = {
         "the gateway's HTTP port, or stop it and run `smartgw gateways set-address --port "
         "http=80`, or validate through DNS with `smartgw certs dns-provider`"
     ),
+    INTERNAL_ERROR: "this is a bug; report it with the traceback in the gateway's log",
     "dns_update": "allow the key in acme.dns_updates to change TXT records on this server",
     "dns_provider": "check the credentials, and store them with `smartgw certs dns-provider`",
     "dns_wildcard": "create this record, so that the challenge does not hide CNAME targets",

@@ -55,10 +55,10 @@ def _renew(args: argparse.Namespace) -> int:
 
 
 def _upload(args: argparse.Namespace) -> int:
-    if args.name.startswith("*."):
+    if args.name.startswith("*.") and args.no_renew:
         args.usage_error(
-            "to upload a wildcard certificate, choose a NAME without dots, and add "
-            f"--no-renew --hostname {shlex.quote(args.name)}"
+            "to upload a wildcard certificate without renewal, choose a NAME without dots, and add "
+            f"--hostname {shlex.quote(args.name)}"
         )
     if not args.no_renew and (args.hostname or args.remove_hostnames or args.listener):
         args.usage_error("--hostname, --remove-hostname and --listener require --no-renew")

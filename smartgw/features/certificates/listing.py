@@ -43,7 +43,8 @@ def describe_order(
     if first.uploaded and is_needed and _is_valid(first):
         order["actions"] = []  # a new order would not be served either
         if is_supplied(first):
-            order["next_order_at"] = None
+            order |= dict.fromkeys(("next_order_at", "reason", "since", "hint")) | {"failures": 0}
+            order["state"] = "valid"
     if order["state"] == "missing" or not _is_renewed(first):
         order["state"] = "valid"
     return _with_condition(order | _origin(first), first)

@@ -40,7 +40,7 @@ def test_live_domains_move_without_a_failed_handshake(operator: Operator) -> Non
         visits = operator["laptop"].start(f"exec python -I -u {visitor.__file__} customers.txt")
         visits.wait_for("caddy")
         operator.run(guide.next("certs upload"))
-        operator.run(guide.next("rm -r"))
+        assert ".key" not in operator.type("gw-1", "ls -R certificates")
         target = operator.run(guide.next("domains target")).split()[-1]
         operator.run(guide.next("awk"))
         started = time.monotonic()

@@ -6,12 +6,11 @@ from smartgw.cli.main import main
 from smartgw.features.domains.cli import _instructions
 
 
-@pytest.mark.parametrize("options", [[], ["--no-renew"]])
-def test_an_upload_named_after_a_wildcard_explains_the_options(options, capsys):
+def test_an_unrenewed_upload_named_after_a_wildcard_explains_the_options(capsys):
     files = ["--certificate", "a.pem", "--key", "a.key"]
     with pytest.raises(SystemExit):
-        main(["certs", "upload", "*.example.org", *files, *options])
-    assert "--no-renew --hostname '*.example.org'" in capsys.readouterr().err
+        main(["certs", "upload", "*.example.org", *files, "--no-renew"])
+    assert "add --hostname '*.example.org'" in capsys.readouterr().err
 
 
 def test_the_suggested_command_quotes_a_wildcard():

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from smartgw.base.encryption import DecryptionError, Encryptor
+from smartgw.base.hostnames import WILDCARD
 from smartgw.base.os.scratch import ScratchFolder, runtime_directory
 from smartgw.features.certificates.acme.order_lease import in_thread
 from smartgw.features.certificates.bucket import RecordBucket
@@ -200,7 +201,7 @@ class CaAccounts:
         )
 
     def _domain_of(self, name: str) -> str:
-        bases = self._settings().base_domains
+        bases, name = self._settings().base_domains, name.removeprefix(WILDCARD)
         return next((base for base in bases if f".{name}".endswith(f".{base}")), name)
 
     async def _secret(

@@ -21,7 +21,7 @@ from smartgw.features.certificates.acme.inventory import CertificateInventory
 from smartgw.features.certificates.acme.order_lease import OrderLease, PreflightFailed, in_thread
 from smartgw.features.certificates.acme.preflight import PreflightChecks
 from smartgw.features.certificates.acme.propagation import PropagationTracker
-from smartgw.features.certificates.advice import failure_code
+from smartgw.features.certificates.advice import INTERNAL_ERROR, failure_code
 from smartgw.features.certificates.data.records import CertificateRecord, certificate_key
 from smartgw.features.certificates.settings import AcmeConfig
 from smartgw.features.certificates.sites import Site
@@ -29,7 +29,7 @@ from smartgw.features.domains.names import is_wildcard
 from smartgw.features.domains.proofs import ProofFailure
 from smartgw.features.domains.settings import DomainsConfig
 from smartgw.settings.gateway import Settings
-from smartgw.state.interface import StateUnavailable
+from smartgw.state.interface import Conflict, StateUnavailable
 from smartgw_certs.account import AccountInfo, ChallengeProof, OrderFailed, OrderRequest
 from smartgw_certs.admission import ChallengeType, Obstacle, choose_challenges
 from smartgw_certs.caa import CaaIssuer, CaaVerdict, is_persistent_proof
@@ -121,6 +121,12 @@ class Orderer:
                 full_reason = reason
                 reason = error.summary(for_tenant=bool(order.record.tenant))
             updated = self._failed_record(order, site, reason, decision, account_orders)
+        except Conflict, StateUnavailable:
+            raise
+        except Exception:  # otherwise the order would seem to run forever
+            _log.exception("certificates: the order for %s failed unexpectedly", site.names[0])
+            decision = RetryDecision(NextAction.RETRY_LATER)
+            updated = self._failed_record(order, site, INTERNAL_ERROR, decision, account_orders)
         finally:
             await cancel_and_wait(lease_task, order_task)
         await self._store(order, updated)

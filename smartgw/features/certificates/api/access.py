@@ -5,7 +5,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from smartgw.base.hostnames import canonical_hostname
+from smartgw.base.hostnames import canonical_hostname, canonical_pattern, is_wildcard
 from smartgw.base.permissions import Permission
 from smartgw.base.reserved_names import Reserved
 from smartgw.control.api.operations import ApiRequest, Reply
@@ -157,10 +157,15 @@ def unknown_certificate(name: str) -> ApiError:
     return ApiError(404, "unknown_certificate", f"there is no certificate for {name}")
 
 
+def canonical_name(text: str) -> str:
+    """Return a canonical hostname or wildcard. Raises ValueError."""
+    return canonical_pattern(text) if is_wildcard(text) else canonical_hostname(text)
+
+
 def name_in_path(call: ApiRequest) -> str:
     """Return the name in a call's path, in canonical form if it is a hostname."""
     try:
-        return canonical_hostname(call.path["hostname"])
+        return canonical_name(call.path["hostname"])
     except ValueError:
         return call.path["hostname"]
 

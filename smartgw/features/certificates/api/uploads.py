@@ -9,7 +9,7 @@ from functools import partial
 from hashlib import sha256
 from typing import TYPE_CHECKING
 
-from smartgw.base.hostnames import canonical_hostname, wildcard_of
+from smartgw.base.hostnames import canonical_hostname, is_wildcard, wildcard_of
 from smartgw.control.api.operations import (
     ApiRequest,
     Endpoints,
@@ -30,7 +30,7 @@ from smartgw.control.api.responses import (
 )
 from smartgw.control.context import Context
 from smartgw.features.apps.records import app_key
-from smartgw.features.certificates.api.access import CertificateAccess, name_in_path
+from smartgw.features.certificates.api.access import CertificateAccess, canonical_name, name_in_path
 from smartgw.features.certificates.api.models import (
     MAX_CHAIN_CHARS,
     MAX_KEY_CHARS,
@@ -86,7 +86,7 @@ class CertificateUploads(Endpoints, tag="certificates"):
         All gateways serve it within seconds, and you can upload it before the hostname receives
         traffic. The gateways order a replacement when one sixth of its lifetime is left. A tenant
         can upload only for its apps' verified domains and hostnames, and its certificate is served
-        only for the hostname in the path.
+        only for the hostname in the path. Only the platform can name a wildcard there.
 
         The response has a warning if browsers may reject the certificate. If that would affect
         visitors who accept the current certificate, the upload needs `force`.
@@ -112,7 +112,13 @@ class CertificateUploads(Endpoints, tag="certificates"):
         for field, limit in (("certificate", MAX_CHAIN_CHARS), ("key", MAX_KEY_CHARS)):
             if len(getattr(body, field)) > limit:
                 raise BadBody((f"/{field}", f"must have at most {limit} characters"))
-        name = parameter(canonical_hostname, call.path["hostname"], "hostname")
+        name = parameter(canonical_name, call.path["hostname"], "hostname")
+        if is_wildcard(name) and not call.can_access(None):
+            # An upload takes precedence, also over the certificates of other tenants below it.
+            raise forbidden(
+                "only the platform can upload a wildcard certificate; to have one ordered, add the "
+                "_acme-challenge CNAME record that is listed with the domain"
+            )
         orders = self._access.orders(call)
         app_id = self._access.authorize_write(call, name)
         hostnames = orders.view.describe(name)["hostnames"]
@@ -190,6 +196,9 @@ class CertificateUploads(Endpoints, tag="certificates"):
                 "an upload without renewal needs a platform token, or the tenant's controller"
             )
         name = name_in_path(call)
+        if is_wildcard(name):
+            message = f"without renewal, choose a name without dots, and list {name} in hostnames"
+            raise bad_parameter("hostname", message)
         check = canonical_hostname if "." in name else partial(check_id, "certificate name")
         name = parameter(check, name, "hostname")
         hostnames = self._supplied_hostnames(name, body)

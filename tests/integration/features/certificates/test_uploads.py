@@ -6,11 +6,15 @@ from collections.abc import AsyncIterator
 from itertools import count
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from cryptography import x509
 
 from smartgw.cli.main import main
+from smartgw.features.domains.prober import CheckResult, ProofProber
+from smartgw.features.domains.proofs import PROVEN, DomainProof
+from smartgw_certs.local import LocalCa
 from tests.support.api.issuer import token
 from tests.support.certs.chains import ISSUER_LINK, Issued, authority, leaf
 from tests.support.gateways.gateway import seed_file
@@ -187,3 +191,48 @@ async def test_renewing_the_upload_of_a_pending_domain_says_what_is_missing(site
     response = await gateway.call(f"POST certificates/{name}/renew")
     assert response.status == 409
     assert "if it is a custom domain, verify it first" in response.body["error"]["message"]
+
+
+async def add_wildcard(site: Site, monkeypatch: pytest.MonkeyPatch, domain: str) -> None:
+    proof = CheckResult(DomainProof.TXT, PROVEN, "example.org")
+    monkeypatch.setattr(ProofProber, "check", AsyncMock(return_value=proof))
+    site.name, site.path = f"any.{domain}", f"certificates/*.{domain}"
+    await site.gateway.ok(f"PUT apps/{site.app}/domains/*.{domain}", {})
+
+
+async def test_a_wildcard_domain_gets_a_certificate_or_the_platform_uploads_one(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    domain = f"{'long' * 12}.example.org"  # the root's name must still fit
+    await add_wildcard(site, monkeypatch, domain)
+    await site.expect(source="ordered", state="valid")
+
+    issued = leaf(f"*.{domain}", ISSUER)
+    line, bearer = f"PUT {site.path}", token(tenants=["acme"])
+    assert (await site.gateway.call(line, issued.body(ISSUER), token=bearer)).status == 403
+    assert (await site.upload(issued.body(ISSUER))).status == 200
+    await site.wait_until_served(issued)
+    await site.expect(source="uploaded", state="valid", reason=None)
+
+
+async def test_a_wildcard_can_be_uploaded_before_its_domain_exists(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    issued = leaf("*.early.example.org", ISSUER)
+    await site.gateway.ok("PUT certificates/*.Early.example.org", issued.body(ISSUER))
+    await add_wildcard(site, monkeypatch, "early.example.org")
+    await site.expect(source="uploaded", state="valid", app_id=site.app)
+    await site.wait_until_served(issued)
+
+
+async def test_an_unexpected_error_fails_the_order_visibly(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(LocalCa, "sign", Mock(side_effect=ValueError("a bug")))
+    await add_wildcard(site, monkeypatch, "bug.example.org")
+    await site.expect(state="missing", failures=1, reason="internal error")
+
+    issued = leaf("*.bug.example.org", ISSUER)
+    body = issued.body(ISSUER) | {"renew": False, "hostnames": ["*.bug.example.org"]}
+    await site.gateway.ok("PUT certificates/wildcard_bug_example_org", body)
+    await site.expect(source="uploaded", state="valid", failures=0, reason=None)

@@ -169,20 +169,40 @@ function openUploadDialog(hostname) {
     success: "The certificate was uploaded.",
     command(values) {
       const files = ["--certificate", "cert.pem", "--key", "key.pem"];
+      const { name, hostnames } = uploadNames(values);
       if (values.noRenew) files.push("--no-renew");
-      return command("certs", "upload", values.hostname.trim() || "HOSTNAME", ...files);
+      if (hostnames) files.push("--hostname", ...hostnames);
+      return command("certs", "upload", name || "HOSTNAME", ...files);
     },
-    onSubmit: ({ hostname: name, certificate, key, noRenew }) =>
-      send("PUT", path`certificates/${name.trim()}`, {
-        body: { certificate, key, renew: !noRenew },
-      }),
+    onSubmit(values) {
+      const { name, hostnames } = uploadNames(values);
+      const { certificate, key, noRenew } = values;
+      return send("PUT", path`certificates/${name}`, {
+        body: { certificate, key, hostnames, renew: !noRenew },
+      });
+    },
   });
+}
+
+/**
+ * Without renewal, a wildcard is stored under a name without dots.
+ * @param {any} values
+ * @returns {{name: string, hostnames?: string[]}}
+ */
+function uploadNames({ hostname, noRenew }) {
+  const name = hostname.trim();
+  if (!noRenew || !name.startsWith("*.")) return { name };
+  return { name: name.replace("*", "wildcard").replaceAll(".", "_"), hostnames: [name] };
 }
 
 /** @param {{hostname?: string, small?: boolean}} [options] */
 export function uploadButton({ hostname = "", small } = {}) {
   return button({
     label: "Upload certificate",
+    unavailable:
+      hostname.startsWith("*.") &&
+      !isOperator() &&
+      "Only the platform can upload a wildcard certificate.",
     icon: "upload",
     right: "write",
     small,
