@@ -50,10 +50,12 @@ from smartgw.features.credentials.tokens.delegation import (
     can_manage,
     check_can_create,
     is_admin,
+    latest_expiry,
 )
 from smartgw.features.credentials.tokens.records import (
     ACTS_FOR,
     API_TOKENS,
+    DEFAULT_TTL,
     MAX_TENANTS,
     MAX_TOKENS,
     ApiToken,
@@ -73,7 +75,6 @@ from smartgw.state.kinds import Credential, Record
 from smartgw.state.lookups import BY_CREATOR
 from smartgw_hosts.protocol.ids import check_app_id
 
-DEFAULT_TTL: Final = 90 * 86_400
 MAX_TTL: Final = 3650 * 86_400
 MAX_APPS: Final = 100
 _PATH: Final = "/api/v3/tokens"
@@ -112,7 +113,8 @@ class ApiTokenWrite(Model):
         description=(
             "Seconds until the token expires. By default, it expires after 90 days, or ten years "
             "if its permissions are exactly read, write and controller. It never outlives the "
-            "caller's own token."
+            "caller's own token, except that a customer's token from an API token can have the "
+            "same lifetime as that one, up to 90 days."
         ),
     )
 
@@ -176,11 +178,6 @@ def new_token(
     # A controller cannot renew its token, and without one it stops uploading renewed certificates.
     is_controller = permissions == {Permission.READ, Permission.WRITE, Permission.CONTROLLER}
     expires = now + (request.ttl or (MAX_TTL if is_controller else DEFAULT_TTL))
-    if request.ttl is not None and expires > creator.ends:
-        raise forbidden(
-            f"the new token would outlive your own, which expires at {rfc3339(creator.ends)}; "
-            "choose a shorter lifetime, or create it on a gateway's machine"
-        )
     token = ApiToken(
         id=generate_id(),
         name=request.name,
@@ -191,11 +188,17 @@ def new_token(
         tenants=_tenants(state, request),
         apps=tuple(sorted(set(request.apps or ()))),
         created=now,
-        expires=min(expires, creator.ends),
+        expires=expires,
         creator=creator.creator,
     )
     check_can_create(creator, token)
-    return token
+    latest = latest_expiry(state, creator, token)
+    if request.ttl is not None and expires > latest:
+        raise forbidden(
+            f"the new token would outlive your own, and must expire by {rfc3339(latest)}; "
+            "choose a shorter lifetime, or create it on a gateway's machine"
+        )
+    return replace(token, expires=min(expires, latest))
 
 
 def _permissions(request: ApiTokenWrite, creator: Caller) -> set[Permission]:

@@ -8,8 +8,9 @@ from typing import Final
 
 from smartgw.base.permissions import Permission
 from smartgw.control.api.responses import forbidden
-from smartgw.features.credentials.tokens.records import ApiToken, TokenRole
+from smartgw.features.credentials.tokens.records import DEFAULT_TTL, ApiToken, TokenRole, token_key
 from smartgw.proxy.auth.jwt import Caller
+from smartgw.state.config_state import ConfigState
 
 CUSTOMER_PERMISSIONS: Final = frozenset((Permission.READ, Permission.WRITE, Permission.DOMAINS))
 """`rollout` and `approve` are left out, or one caller could approve its own rollout."""
@@ -21,11 +22,29 @@ def is_admin(caller: Caller) -> bool:
 
 def can_manage(caller: Caller, token: ApiToken) -> bool:
     """Return whether a platform caller may see, create, replace and revoke a token."""
-    return is_admin(caller) or (
+    return is_admin(caller) or _is_for_customer(token)
+
+
+def _is_for_customer(token: ApiToken) -> bool:
+    return (
         token.role is TokenRole.SERVICE
         and bool(token.tenants)
         and CUSTOMER_PERMISSIONS.issuperset(token.permissions)
     )
+
+
+def latest_expiry(state: ConfigState, caller: Caller, token: ApiToken) -> float:
+    """Return the Unix time by which a caller's new token must expire.
+
+    Customers' tokens must not all end on the day that the backend's does. They cannot create
+    tokens themselves, and a short-lived caller passes on only its own short lifetime.
+    """
+    own = state.get(token_key(caller.subject.removeprefix("token:")), ApiToken)
+    if own is None or caller.tokens[:1] != (own.id,) or own.role is not TokenRole.SERVICE:
+        return caller.ends
+    if not own.created or not _is_for_customer(token):
+        return caller.ends
+    return max(caller.ends, token.created + min(own.ends - own.created, DEFAULT_TTL))
 
 
 def check_can_create(caller: Caller, token: ApiToken) -> None:

@@ -34,6 +34,7 @@ MAX_TOKENS: Final = 1000
 ACTS_FOR: Final = Lookup()
 """API tokens by each of their tenants, and those of the platform under the empty name."""
 MAX_TENANTS: Final = 100
+DEFAULT_TTL: Final = 90 * 86_400
 ROTATION_SECONDS: Final = 86_400
 BY_ROLE: Final = Lookup()
 """Tokens by their `TokenRole`."""

@@ -1,12 +1,14 @@
 """Tests the credentials that a platform's backend manages without the admin permission."""
 
 import time
+from dataclasses import replace
 
 import pytest
 import pytest_asyncio
 
 from smartgw.control.api.models import WARNINGS_HEADER
 from smartgw.features.credentials.tokens import api
+from smartgw.features.credentials.tokens.records import ApiToken, token_key
 from tests.support.in_process.gateway import in_process_gateway
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
@@ -36,8 +38,7 @@ async def test_a_backend_creates_lists_and_revokes_a_customers_token(gateway, ba
     token = await create(gateway, "customer", backend, tenant="acme")
     await create(gateway, "ingress", tenant="acme", permissions=["read", "write", "controller"])
 
-    own, customer = [(await gateway.call("GET whoami", token=t)).body for t in (backend, token)]
-    assert (customer["permissions"], customer["expires"]) == (["read", "write"], own["expires"])
+    assert (await gateway.call("GET whoami", token=token)).body["permissions"] == ["read", "write"]
     assert (await gateway.call("GET apps/shop", token=token)).status == 200
     assert (await gateway.call("GET apps/blog", token=token)).status == 404
     listed = await gateway.call("GET tokens?tenant=acme", token=backend)
@@ -47,6 +48,29 @@ async def test_a_backend_creates_lists_and_revokes_a_customers_token(gateway, ba
     assert (await gateway.call("DELETE tokens/customer", token=backend)).status == 204
     assert (await gateway.call("GET whoami", token=token)).status == 401
     assert (await gateway.call("DELETE tokens/customer", token=backend)).status == 404
+
+
+@pytest.mark.parametrize(("lifetime", "expected"), [(3_600, 3_600), (365 * 86_400, 90 * 86_400)])
+async def test_only_a_customers_token_outlives_an_old_backends(gateway, lifetime, expected):
+    name = f"old{lifetime}"
+    backend = await create(gateway, name, permissions=["read", "write", "admin"])
+    now = time.time()
+    record = gateway.core.state.get(token_key(name), ApiToken)
+    await gateway.core.store.write(replace(record, created=now + 60 - lifetime, expires=now + 60))
+
+    customer = await create(
+        gateway, f"{name}-customer", backend, tenant="rival", permissions=["read"]
+    )
+    await create(gateway, f"{name}-platform", backend, permissions=["read"])
+
+    state = gateway.core.state
+    token = state.get(token_key(f"{name}-customer"), ApiToken)
+    assert token.ends - token.created == pytest.approx(expected, abs=1)
+    assert state.get(token_key(f"{name}-platform"), ApiToken).ends == pytest.approx(now + 60, abs=1)
+    await gateway.core.store.write(replace(record, expires=now - 1))
+    assert (await gateway.call("GET whoami", token=backend)).status == 401
+    assert (await gateway.call("GET apps/blog", token=customer)).status == 200
+    await gateway.ok(f"DELETE tokens/{name}-customer")
 
 
 @pytest.mark.parametrize(
