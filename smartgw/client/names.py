@@ -7,12 +7,15 @@ from itertools import islice
 from operator import itemgetter
 from shlex import quote
 from string import digits
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.client.client import MAX_NAMES, ApiClient
 from smartgw.client.errors import CommandError
 from smartgw.client.suggest import did_you_mean, nearest
+
+if TYPE_CHECKING:
+    from smartgw.client.api_types import NameSuggestions
 
 
 class _Kind(NamedTuple):
@@ -80,6 +83,24 @@ def check_tenants(api: ApiClient, *tenants: str | None) -> None:
                 f"tenant {tenant} not found; did you mean {match}? "
                 f"To create it, run: smartgw tenants create {quote(tenant)}"
             )
+
+
+def look_up(api: ApiClient, noun: str, name: str) -> NameSuggestions | None:
+    """Return the apps or tenants that fit a name in any case, or None if the token cannot ask."""
+    with suppress(CommandError):
+        found: NameSuggestions = api.get("/api/v3/names", query={"kind": noun, "prefix": name})
+        return found
+    return None
+
+
+def check_tenant_case(api: ApiClient, tenant: str) -> None:
+    """Raise CommandError if a new tenant's name differs from another one only in case."""
+    found = look_up(api, "tenant", tenant)
+    if found and (match := found["match"]) and match["name"] != tenant:
+        raise CommandError(
+            f"tenant {match['name']} already exists, and {tenant} would be a different one; to "
+            "create it anyway, add --force"
+        )
 
 
 def _has_record(api: ApiClient, tenant: str) -> bool:

@@ -10,7 +10,7 @@ from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.base.wording import summarize_names
 from smartgw.client.client import ApiClient, ApiResponse, action, connect, print_list, segment
 from smartgw.client.errors import CommandError
-from smartgw.client.names import check_existence, check_tenants, not_found
+from smartgw.client.names import check_existence, check_tenant_case, check_tenants, not_found
 from smartgw.client.output import cell_text, field_lines, listing, print_result
 from smartgw.client.parser import Argument, Command, argument
 from smartgw.client.wait import connect_for_write, print_write_result
@@ -130,6 +130,8 @@ class Resource[Item: Fields]:
             tenant = vars(args).get("tenant")
             if not before:
                 check_tenants(api, tenant)
+                if self.noun == "tenant" and not vars(args).get("force"):
+                    check_tenant_case(api, args.name)
             # The gateway checks the tenants of a token that is limited to some.
             elif (
                 tenant and tenant not in (before["tenant"], DEFAULT_TENANT) and not api.is_tenant()

@@ -9,8 +9,9 @@ from typing import TYPE_CHECKING, Any
 from urllib.parse import urlencode
 
 from smartgw.client.api_keys import KEYS, key_id
-from smartgw.client.client import GATEWAY_OPTIONS, connect
+from smartgw.client.client import GATEWAY_OPTIONS, ApiClient, connect
 from smartgw.client.errors import CommandError
+from smartgw.client.names import look_up
 from smartgw.client.output import listing, print_result
 from smartgw.client.parser import Command, argument
 from smartgw.client.resource import query_parameters
@@ -52,10 +53,25 @@ def run(args: argparse.Namespace) -> int:
         parameters["caller"] = KEYS.resolve(api, args.caller) or args.caller
     if args.csv:
         query = urlencode({**parameters, "format": "csv"})
-        sys.stdout.write(api.download(f"/api/v3/usage?{query}", _CSV).decode())
+        text = api.download(f"/api/v3/usage?{query}", _CSV).decode()
+        sys.stdout.write(text)
+        if text.count("\n") <= 1:
+            _note_unknown_names(api, args)
         return 0
     report = api.get("/api/v3/usage", query=parameters)
+    if not report["usage"]:
+        _note_unknown_names(api, args)
     return print_result(args, report, _table(report, grouped=bool(args.group_by)))
+
+
+def _note_unknown_names(api: ApiClient, args: argparse.Namespace) -> None:
+    """Explain an empty report. This is no error, because deleted apps keep their usage."""
+    for kind, name in (("app", args.app), ("tenant", args.tenant)):
+        if name and (found := look_up(api, kind, name)):
+            meant = found["match"]["name"] if found["match"] else found["similar"]
+            if meant != name:
+                hint = f"; did you mean {meant}?" if meant else ""
+                print(f"note: there is no {kind} {name}{hint}", file=sys.stderr)
 
 
 def _table(report: UsagePage, *, grouped: bool) -> Iterator[str]:

@@ -163,6 +163,9 @@ async def test_operator_manages_tenants(platform: Platform, chromium: Chromium) 
         await dashboard.fill("Tenant ID", "initech")
         await dashboard.click("Add tenant")
         await dashboard.wait_text("already exists", "dialog")
+        await dashboard.fill("Tenant ID", "Initech")
+        await dashboard.click("Add tenant")
+        await dashboard.wait_text("Tenant initech already exists. Choose another ID.", "dialog")
         await dashboard.click("Cancel")
         assert settings_of(platform, "tenants/initech") == saved
 

@@ -18,6 +18,7 @@ import {
   table,
   warningNotices,
 } from "../ui/index.js";
+import { findNames } from "../ui/names.js";
 import { splitList } from "./keys/dialogs.js";
 import { editSettings, settingText } from "./shared/settings-form.js";
 
@@ -79,6 +80,9 @@ function addTenant() {
       const tenant = values.tenant.trim();
       if (await getOrNull(path`tenants/${tenant}`))
         throw fieldError("tenant", `Tenant ${tenant} already exists.`);
+      const { match } = await findNames("tenant", tenant);
+      if (match && match.name !== tenant)
+        throw fieldError("tenant", `Tenant ${match.name} already exists. Choose another ID.`);
       await saveTenant({ tenant }, {});
     },
   });
