@@ -59,6 +59,9 @@ class ResolveQuery(DnsQuestion):
         default=False,
         description="Accepted for compatibility and ignored, because answers are not validated.",
     )
+    ct: str = Field(default="", description="Ignored. The response is always JSON.")
+    edns_client_subnet: str = Field(default="", description="Ignored.")
+    random_padding: str = Field(default="", description="Ignored.")
 
 
 class Batch(Model):

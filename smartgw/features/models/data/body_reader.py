@@ -503,7 +503,10 @@ class BodyReader:
     def _check_unfinished_string(self, chunk: bytes, end: int) -> None:
         """Raise BadCall unless the next chunk may complete what follows the valid content."""
         self._prefix = self._prefix[: MAX_TEXT + 1]
-        if end == len(chunk) or (chunk[end] == BACKSLASH and len(chunk) - end < LONGEST_ESCAPE):
+        if end == len(chunk):
+            return
+        is_short_escape = chunk[end] == BACKSLASH and len(chunk) - end < LONGEST_ESCAPE
+        if is_short_escape and b'"' not in chunk[end:]:
             return
         if _SURROGATE.match(chunk, end):
             raise BadCall("the body has an unpaired UTF-16 surrogate")

@@ -193,6 +193,12 @@ async def test_an_invalid_query_is_rejected(api: Api, query: str, parameter: str
     assert await api.remaining() == (before[0] - 2, before[1] - 1, before[2] - 1)
 
 
+async def test_the_parameters_of_other_resolvers_are_ignored(api: Api) -> None:
+    extra = "&do=1&cd=1&ct=application/x-javascript&edns_client_subnet=0.0.0.0/0&random_padding=Xm"
+    status, body, _ = await api.call(f"{RESOLVE}?name=www.z{extra}")
+    assert (status, body) == (200, (await api.call(f"{RESOLVE}?name=www.z"))[1])
+
+
 async def test_a_batch_is_answered_in_its_order(api: Api) -> None:
     """A batch has 1 to 10 queries. Other sizes get 400 and count as one request."""
     queries = [{"name": "www.z", "type": "A"}, {"name": "b.apps.z"}, {"name": "off.test"}]
