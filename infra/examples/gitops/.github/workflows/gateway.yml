@@ -19,11 +19,14 @@ jobs:
     runs-on: ubuntu-24.04
     steps:
       - uses: actions/checkout@v5
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.15"
       - run: |
           git clone "$GATEWAY_SOURCE" "$RUNNER_TEMP/smartgw"
           cd "$RUNNER_TEMP/smartgw"
           git checkout "$GATEWAY_COMMIT"
-          sudo ./install --role host
+          sudo env "PATH=$PATH" ./install --role host
       - name: Preview
         if: github.event_name == 'pull_request'
         run: smartgw diff gateway/ --prune
@@ -44,11 +47,14 @@ jobs:
       - uses: actions/checkout@v5
         with:
           ref: main  # so that a delayed or repeated job never applies an old commit
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.15"
       - run: |
           git clone "$GATEWAY_SOURCE" "$RUNNER_TEMP/smartgw"
           cd "$RUNNER_TEMP/smartgw"
           git checkout "$GATEWAY_COMMIT"
-          sudo ./install --role host
+          sudo env "PATH=$PATH" ./install --role host
       - name: Apply
         run: smartgw apply gateway/ --prune --wait --note "$(git rev-parse --short HEAD)"
         env:
