@@ -68,8 +68,8 @@ from smartgw.telemetry.counters import Counters
 from smartgw.transport import headers
 from smartgw.transport.exchange import PENDING_LIMIT, Exchange, ResponseState, Sent, UpstreamStream
 from smartgw.transport.exchange_handler import ExchangeHandler, FilterAction
-from smartgw.transport.headers import is_attachment
 from smartgw_hosts.http.heads import CHUNKED, HTTP_2, ResponseHead
+from smartgw_hosts.http.subscriptions import is_subscription
 from smartgw_hosts.http.writer import FlushQueue
 
 if TYPE_CHECKING:
@@ -540,7 +540,9 @@ class Proxy(ExchangeHandler):
             # The response may stream for a long time, so keep checking the caller's credential.
             self._credential_watch.add(exchange)
             self.usage.watch(exchange)
-            exchange.is_open_ended = head.length < 0 and not is_attachment(head.lines)
+            exchange.is_subscription = head.length < 0 and is_subscription(
+                exchange.request.method, head.lines
+            )
         self._headers.add(exchange, head)
         lines = head.lines
         routed = exchange.routed

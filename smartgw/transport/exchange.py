@@ -582,7 +582,7 @@ class Exchange:
         charged: time of the rate limit charge, on the limiter's clock, or 0 if not charged.
         status: status of the response, 0 until there is one.
         admitted: the request counts toward its app's share.
-        is_open_ended: the response has begun, has no declared length and is not a file to save.
+        is_subscription: the response has begun, and is a stream that never ends.
         is_probe: the request is one of the gateways' own probes, so it is not an app's traffic.
         tenant: the tenant whose share of queues and pools the request uses (see `FairShare`). It is
             empty if all apps belong to one tenant, and for requests that are not for an app.
@@ -612,8 +612,8 @@ class Exchange:
         "hostname",
         "idle_timeout",
         "is_body_timed",
-        "is_open_ended",
         "is_probe",
+        "is_subscription",
         "limits",
         "next_filter",
         "pending",
@@ -686,7 +686,7 @@ class Exchange:
         self.waiting_since = 0.0
         self.unscored_wait: float | None = None
         self.is_body_timed = False
-        self.is_open_ended = False
+        self.is_subscription = False
         self.upstream: UpstreamStream | None = None
         self.upgrade: bytes | None = None
         self.pending: list[bytes] | None = None

@@ -12,7 +12,6 @@ from typing import Final
 
 from smartgw.base.header_names import (
     HOP_BY_HOP,
-    LINE_NAMES,
     RATE_LIMIT_PREFIXES,
     RESERVED_HEADER_PREFIXES,
 )
@@ -308,14 +307,6 @@ def first_value(lines: Iterable[bytes], name: bytes) -> bytes | None:
         if len(line) > size and line[size] == _COLON and line[:size].lower() == name:
             return line[size + 1 :].strip(b" \t")
     return None
-
-
-def is_attachment(lines: list[bytes]) -> bool:
-    """Return whether a response is a file to save, which has an end even without a length."""
-    for line in lines:
-        if LINE_NAMES[line] == b"content-disposition":
-            return line.partition(b":")[2].lstrip().lower().startswith(b"attachment")
-    return False
 
 
 def with_lines(request: RequestHead, lines: list[bytes]) -> RequestHead:

@@ -45,6 +45,7 @@ class CheckInResponse:
         app_refusal: Why one of the host's apps is not served, or "".
         has_other_hosts: Whether the gateway knows another healthy host of the first app that this
             host named. False if this host may not serve that app.
+        has_substitute: Whether this host has left, and other hosts serve all of its requests.
         gateways: The URLs of the cluster's gateways.
         keys: The cluster's public keys.
         remote_keys: The keys of the remote gateways that may call this host.
@@ -59,6 +60,7 @@ class CheckInResponse:
     app_access: str = ""
     app_refusal: str = ""
     has_other_hosts: bool = False
+    has_substitute: bool = False
     gateways: tuple[str, ...]
     keys: tuple[PublicKey, ...]
     remote_keys: tuple[PublicKey, ...] = ()
@@ -74,6 +76,7 @@ class CheckInResponse:
             "app_access": self.app_access,
             "app_refusal": self.app_refusal,
             "has_other_hosts": self.has_other_hosts,
+            "has_substitute": self.has_substitute,
             "gateways": self.gateways,
             "keys": [key.text for key in self.keys],
             "remote_keys": [key.text for key in self.remote_keys],
@@ -104,6 +107,7 @@ class CheckInResponse:
                 app_access=ascii(document.get("app_access", ""))[1:-1],
                 app_refusal=ascii(document.get("app_refusal", ""))[1:-1],
                 has_other_hosts=document.get("has_other_hosts") is True,
+                has_substitute=document.get("has_substitute") is True,
                 gateways=parse_urls(document["gateways"]),
                 keys=parse_keys(document["keys"]),
                 remote_keys=parse_keys(document["remote_keys"], _MAX_REMOTE_KEYS),

@@ -101,6 +101,15 @@ class Renewal(BackgroundService):
         self._gateways = response.gateways
         self._guard.update(await self._cluster_list(response), "the gateways")
 
+    async def has_substitute(self) -> bool | None:
+        """After `stop`, return whether other hosts serve this one's apps, or None if unknown."""
+        try:
+            return (await self._client.check_in(self._apps(), None)).has_substitute
+        except OSError, TunnelRefused:
+            return None
+        finally:
+            self._client.close()
+
     async def _cluster_list(self, response: CheckInResponse) -> FetchedList | NoListReason:
         text = response.clusters
         if not text:

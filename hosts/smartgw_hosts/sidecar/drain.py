@@ -1,33 +1,157 @@
-"""How long a host that another process has replaced waits for each of its requests."""
+"""Lets the requests of a host that has stopped or been replaced finish, and cuts the overdue ones.
 
+A host cannot restart until it has exited. So an answer gets more than the shutdown timeout only
+while another process or host serves the new requests.
+"""
+
+import asyncio
+import logging
 import math
-import re
-from typing import Final
+import time
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from dataclasses import dataclass
+from enum import Enum, auto
+from typing import Final, Protocol
 
-UNKNOWN_LENGTH_SECONDS: Final = 300.0
-"""For traffic that may or may not end by itself."""
+from smartgw_hosts.http.subscriptions import is_subscription
+from smartgw_hosts.tasks import cancel_and_wait, check_shutdown_timeout, wait_at_most
+
+LONG_DRAIN_SECONDS: Final = 300.0
+"""For answers that may never end, and for all answers at a host that was told to stop."""
 SWITCH_SECONDS: Final = 2.0
 """The time for all gateways to turn to the new process, and for their last requests to arrive."""
-_STREAM: Final = re.compile(
-    rb"\AHTTP/1\.\d 101|\r\ncontent-type:[ \t]*"
-    rb"(?:text/event-stream|application/(?:grpc|x-ndjson)|multipart/x-mixed-replace)",
-    re.IGNORECASE,
-)
-_LENGTH: Final = re.compile(rb"\r\ncontent-length:", re.IGNORECASE)
+_CLOSE_SECONDS: Final = 1.0
+"""The time for connections to close in an orderly way after the last request."""
+_POLL_SECONDS: Final = 0.1
+_FIRST_QUESTION_SECONDS: Final = 0.5
+"""Most hosts have exited by then, and the gateways know of those that stop together."""
+_QUESTION_SECONDS: Final = 2.0
+
+_log = logging.getLogger(__name__)
+
+SubstituteCheck = Callable[[], Awaitable[bool | None]]
+"""Asks the gateways whether other hosts serve this host's requests. None if none of them says."""
 
 
-def stream_seconds(shutdown_timeout: float) -> float:
-    """Return how long streams and idle connections stay open."""
-    return max(shutdown_timeout, SWITCH_SECONDS)
+class Ending(Enum):
+    """What is known about the end of a request."""
+
+    CERTAIN = auto()
+    """Its response has a length, or has not begun, so that its gateway's deadline applies."""
+    UNKNOWN = auto()
+    NEVER = auto()
+    """It is a subscription."""
 
 
-def request_seconds(response_head: bytes, shutdown_timeout: float) -> float:
-    """Return how long to wait for a request, whose `response_head` is empty until it is answered.
+def ending_of(method: bytes, header_lines: Sequence[bytes]) -> Ending:
+    """Return the ending of a request whose response has begun."""
+    if any(line.lower().startswith(b"content-length:") for line in header_lines):
+        return Ending.CERTAIN
+    return Ending.NEVER if is_subscription(method, header_lines) else Ending.UNKNOWN
 
-    An ordinary request needs no limit here, because its gateway ends it at its own deadline.
+
+class OpenRequest(Protocol):
+    """A request in progress."""
+
+    def ending(self) -> Ending: ...
+
+    def cut(self) -> None:
+        """End the request in such a way that its response cannot look complete."""
+
+
+@dataclass(slots=True)
+class CutRequests:
+    """How many requests a drain has cut. Commands of other versions read these fields."""
+
+    subscriptions: int = 0
+    answers: int = 0
+
+    def __bool__(self) -> bool:
+        return bool(self.subscriptions or self.answers)
+
+    def __str__(self) -> str:
+        counts = (
+            (self.answers, "unfinished answer", "unfinished answers"),
+            (self.subscriptions, "WebSocket or event stream", "WebSockets or event streams"),
+        )
+        return " and ".join(
+            f"{count:d} {one if count == 1 else many}" for count, one, many in counts if count
+        )
+
+
+class Drain:
+    """The end of a host's requests.
+
+    Attributes:
+        timeout: The seconds that every request gets.
+        is_replaced: Whether a newer process is this host.
+        has_substitute: Whether other hosts serve this host's requests.
     """
-    if _STREAM.search(response_head):
-        return stream_seconds(shutdown_timeout)
-    if not response_head or _LENGTH.search(response_head):
-        return math.inf
-    return max(shutdown_timeout, UNKNOWN_LENGTH_SECONDS)
+
+    def __init__(self, timeout: float, check: SubstituteCheck | None = None) -> None:
+        self.timeout = check_shutdown_timeout(timeout)
+        self.is_replaced = False
+        self.has_substitute = False
+        self.cut = CutRequests()
+        self._check = check
+
+    def seconds_for(self, ending: Ending) -> float:
+        """Return how long after the start of the drain a request is cut."""
+        if self.is_replaced and ending is Ending.CERTAIN:
+            return math.inf
+        if (self.is_replaced or self.has_substitute) and ending is not Ending.NEVER:
+            return max(self.timeout, LONG_DRAIN_SECONDS)
+        return max(self.timeout, SWITCH_SECONDS) if self.is_replaced else self.timeout
+
+    async def run(
+        self,
+        requests: Callable[[], Iterable[OpenRequest]],
+        is_connected: Callable[[], bool],
+        changed: asyncio.Event,
+        started_at: float,
+    ) -> None:
+        """Return once the connections have closed, or have had their time.
+
+        Args:
+            changed: Is set when the last connection closes.
+        """
+        asking = asyncio.create_task(self._follow_substitutes(), name="smartgw-host-drain")
+        busy_at = time.monotonic()
+        cut: set[OpenRequest] = set()
+        try:
+            while is_connected():
+                now = time.monotonic()
+                for request in [each for each in requests() if each not in cut]:
+                    ending = request.ending()
+                    if now < started_at + self.seconds_for(ending):
+                        busy_at = now
+                    else:
+                        cut.add(request)
+                        self._count(ending)
+                        request.cut()
+                earliest_end = started_at + self.seconds_for(Ending.NEVER)
+                if now >= max(earliest_end, busy_at + _CLOSE_SECONDS):
+                    break
+                changed.clear()
+                await wait_at_most(changed, _POLL_SECONDS)
+        finally:
+            await cancel_and_wait(asking)
+        if cut:
+            _log.warning("cut off %s; --shutdown-timeout gives them longer", self.cut)
+
+    def _count(self, ending: Ending) -> None:
+        if ending is Ending.NEVER:
+            self.cut.subscriptions += 1
+        else:
+            self.cut.answers += 1
+
+    async def _follow_substitutes(self) -> None:
+        """Keep asking, because the other hosts may be stopped next."""
+        await asyncio.sleep(_FIRST_QUESTION_SECONDS)
+        while self._check is not None and not self.is_replaced:
+            answer = await self._check()
+            if answer and not self.has_substitute:
+                _log.info("another host serves new requests, so answers in progress may finish")
+            if answer is not None:
+                self.has_substitute = answer
+            await asyncio.sleep(_QUESTION_SECONDS)

@@ -43,7 +43,7 @@ from smartgw_hosts.sidecar.app_connection import (
     body_parser,
     forwardable_trailers,
 )
-from smartgw_hosts.sidecar.drain import request_seconds
+from smartgw_hosts.sidecar.drain import Ending, ending_of
 from smartgw_hosts.sidecar.replies import (
     answer_challenge,
     error_headers,
@@ -140,7 +140,6 @@ class SidecarConnection(asyncio.Protocol):
         self.deadline = time.monotonic() + HEAD_TIMEOUT
         self.signer: PublicKey | None = None
         self._input = b""
-        self._response_head = b""  # empty until the app has answered the latest request
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
@@ -158,9 +157,12 @@ class SidecarConnection(asyncio.Protocol):
         """Whether a gateway has authenticated this connection, or the host does not require it."""
         return self.signer is not None or self._registry.responder.trusts(None)
 
-    def drain_seconds(self, shutdown_timeout: float) -> float:
-        """Return how long a replaced host waits for the connection, unless it is idle."""
-        return request_seconds(self._response_head, shutdown_timeout)
+    def ending(self) -> Ending:
+        """Return what is known about the end of the current request."""
+        return Ending.UNKNOWN  # a relay cannot tell answers from subscriptions
+
+    def cut(self) -> None:
+        reset(self.transport)  # a response without a length must not look complete
 
     def expire(self) -> None:
         """Handle the timeout."""
@@ -182,6 +184,7 @@ class HttpConnection(SidecarConnection):
         self._scheduled: asyncio.Handle | None = None  # continues in the next loop iteration
         self._request: RequestHead | None = None  # None between requests
         self._raw_head = b""
+        self._response_head = b""  # empty until the app has answered the latest request
         self._body = body_parser(0)
         self._challenge = bytearray()
         self._verdict: Accept | NotOwner = Accept.SURE  # from the write guard
@@ -226,6 +229,13 @@ class HttpConnection(SidecarConnection):
     @property
     def idle(self) -> bool:
         return self._request is None and super().idle and self._reading is not Reading.LINGER
+
+    def ending(self) -> Ending:
+        if self._request is None or not self._response_head:
+            return Ending.CERTAIN
+        if self._response_head.startswith(b"101", len(b"HTTP/1.1 ")):
+            return Ending.NEVER
+        return ending_of(self._request.method, self._response_head.split(b"\r\n"))
 
     def pause_writing(self) -> None:
         self._client_full = True

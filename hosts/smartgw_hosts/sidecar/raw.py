@@ -13,7 +13,6 @@ from smartgw_hosts.http.relay import join, reset
 from smartgw_hosts.http.writer import half_close
 from smartgw_hosts.protocol import challenge
 from smartgw_hosts.sidecar.app_connection import SIDECAR_HEADERS
-from smartgw_hosts.sidecar.drain import UNKNOWN_LENGTH_SECONDS
 from smartgw_hosts.sidecar.http import (
     HEAD_TIMEOUT,
     IDLE_TIMEOUT,
@@ -78,10 +77,6 @@ class RawConnection(SidecarConnection):
     @property
     def idle(self) -> bool:
         return self._task is None and super().idle
-
-    def drain_seconds(self, shutdown_timeout: float) -> float:
-        # A relay cannot tell requests from streams. Its gateway closes it once it is unused.
-        return max(shutdown_timeout, UNKNOWN_LENGTH_SECONDS)
 
     def data_received(self, data: bytes) -> None:
         if self._refused:

@@ -18,18 +18,13 @@ from smartgw_hosts import system
 from smartgw_hosts.http.relay import reset
 from smartgw_hosts.protocol.challenge import ChallengeResponder
 from smartgw_hosts.servers import stop_listening
-from smartgw_hosts.sidecar.drain import SWITCH_SECONDS
+from smartgw_hosts.sidecar.drain import SWITCH_SECONDS, Drain, SubstituteCheck
 from smartgw_hosts.sidecar.http import HttpConnection, SidecarConnection
 from smartgw_hosts.sidecar.model_servers import pool_for
 from smartgw_hosts.sidecar.provider import Provider
 from smartgw_hosts.sidecar.raw import RawConnection
 from smartgw_hosts.sidecar.uploads import UploadBudget
-from smartgw_hosts.tasks import (
-    SHUTDOWN_TIMEOUT,
-    cancel_and_wait,
-    check_shutdown_timeout,
-    wait_at_most,
-)
+from smartgw_hosts.tasks import SHUTDOWN_TIMEOUT, cancel_and_wait, wait_at_most
 from smartgw_hosts.write_guard import WriteGuard
 
 
@@ -140,6 +135,7 @@ class Sidecar:
         provider: the upstream options, such as TLS, the Host header and the health check.
         reuse_port: let another process of the same user listen on the port too.
         shutdown_timeout: seconds that requests in progress have to finish when the host stops.
+        has_substitute: asks whether other hosts serve meanwhile, so that answers may take longer.
     """
 
     def __init__(
@@ -157,8 +153,9 @@ class Sidecar:
         provider: Provider | None = None,
         reuse_port: bool = False,
         shutdown_timeout: float = SHUTDOWN_TIMEOUT,
+        has_substitute: SubstituteCheck | None = None,
     ) -> None:
-        self._shutdown_timeout = check_shutdown_timeout(shutdown_timeout)
+        self.drain = Drain(shutdown_timeout, has_substitute)
         self.responder = responder
         # Writes cannot be identified in unparsed traffic.
         self.guard = None if raw or http2 else guard
@@ -168,7 +165,6 @@ class Sidecar:
         self.stopping = False
         self._listen = listen
         self._reuse_port = reuse_port
-        self._is_replaced = False
         self._raw = raw or http2
         if connections is None:
             files = system.open_file_limit()
@@ -222,11 +218,26 @@ class Sidecar:
         Args:
             grace: seconds to wait instead of `shutdown_timeout`.
         """
-        await self._shut_down(self._shutdown_timeout if grace is None else grace)
+        if grace is not None:
+            self.drain.timeout = grace
+        await self._stop_accepting()
+        started_at = time.monotonic()
+        if self._slots:
+            leave_delay = min(self.drain.timeout, LEAVE_DELAY_SECONDS)
+            self._empty.clear()
+            await wait_at_most(
+                self._empty, SWITCH_SECONDS if self.drain.is_replaced else leave_delay
+            )
+        await self.drain.run(self._close_idle, lambda: bool(self._slots), self._empty, started_at)
+        for connection in self._slots.all():
+            connection.cut()
+        self.pool.close()
+        await cancel_and_wait(*self._loops)
+        await asyncio.sleep(0)  # the transports' last callbacks
 
     async def hand_over(self) -> None:
         """Stop accepting, because another process serves. `stop` then waits for all requests."""
-        self._is_replaced = True
+        self.drain.is_replaced = True
         await self._stop_accepting()
 
     async def _stop_accepting(self) -> None:
@@ -234,33 +245,15 @@ class Sidecar:
         if was_accepting and self._listener is not None:
             await stop_listening(self._listener)
 
-    async def _shut_down(self, grace: float) -> None:
-        await self._stop_accepting()
-        started_at = time.monotonic()
-        if self._slots:
-            delay = SWITCH_SECONDS if self._is_replaced else min(grace, LEAVE_DELAY_SECONDS)
-            self._empty.clear()
-            await wait_at_most(self._empty, delay)
-        while self._slots and time.monotonic() - started_at < self._drain_seconds(grace):
-            for connection in self._slots.all():
-                if connection.idle:
-                    connection.transport.close()
-            self._empty.clear()
-            await wait_at_most(self._empty, 0.1)
-        if self._slots:
-            _log.warning("%d connections were aborted after %g s", len(self._slots), grace)
-        for connection in self._slots.all():
-            reset(connection.transport)  # a response without a length must not look complete
-        self.pool.close()
-        await cancel_and_wait(*self._loops)
-        await asyncio.sleep(0)  # the transports' last callbacks
-
-    def _drain_seconds(self, grace: float) -> float:
-        if not self._is_replaced:
-            return grace
-        # Idle connections get a moment too, in which they are closed in an orderly way.
-        busy = [each.drain_seconds(grace) for each in self._slots.all() if not each.idle]
-        return max([2 * SWITCH_SECONDS, *busy])
+    def _close_idle(self) -> list[SidecarConnection]:
+        """Close the idle connections, and return those that have a request or unsent data."""
+        connections = self._slots.all()
+        for connection in connections:
+            if connection.idle:
+                connection.transport.close()
+        return [
+            each for each in connections if not each.idle or each.transport.get_write_buffer_size()
+        ]
 
     async def __aenter__(self) -> Self:
         await self.start()

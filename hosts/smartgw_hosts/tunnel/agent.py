@@ -25,20 +25,16 @@ from smartgw_hosts.protocol.messages import (
     MessageKind,
 )
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
+from smartgw_hosts.protocol.strict_json import parse_object
 from smartgw_hosts.resolver import is_address
+from smartgw_hosts.sidecar.drain import LONG_DRAIN_SECONDS, Drain
 from smartgw_hosts.sidecar.model_servers import pool_for
 from smartgw_hosts.sidecar.provider import Provider
 from smartgw_hosts.sidecar.uploads import UploadBudget
 from smartgw_hosts.sidecar.upstream import AppPool
 from smartgw_hosts.signals import LeaveOnSignal
 from smartgw_hosts.system import state_directory, use_bbr_if_distant
-from smartgw_hosts.tasks import (
-    SHUTDOWN_TIMEOUT,
-    cancel_and_wait,
-    check_shutdown_timeout,
-    spawn,
-    wait_at_most,
-)
+from smartgw_hosts.tasks import SHUTDOWN_TIMEOUT, cancel_and_wait, spawn, wait_at_most
 from smartgw_hosts.text import read_text
 from smartgw_hosts.tunnel.connection import Containers, TunnelConnection
 from smartgw_hosts.tunnel.dial import GatewayConnection, GatewayDialer, TunnelRefused
@@ -58,8 +54,6 @@ DIAL_TIMEOUT: Final = 10.0
 """Timeout for connecting and completing the tunnel handshake."""
 FIRST_CHECK_TIMEOUT: Final = 0.5
 """How long startup waits for the first check of the app."""
-SUPERSEDED_TIMEOUT: Final = 300.0
-"""Seconds that requests and streams have to finish while a newer process serves new requests."""
 STANDBY_INTERVAL: Final = 1.0
 """Seconds between the check-ins of a process that waits for another one to disconnect."""
 STANDBY_TIMEOUT: Final = 3.0
@@ -70,7 +64,6 @@ PYTHON_CHECK_SECONDS: Final = 5.0
 MAX_TUNNELS_PER_REPLICA: Final = 4
 EXTRA_TUNNEL_SECONDS: Final = 60.0
 """How long idle extra tunnels stay open after a backlog, because a transfer cannot move to one."""
-_DRAIN_POLL_SECONDS: Final = 0.1
 _HOST_IN_USE: Final = (HandshakeReason.DUPLICATE_HOST, HandshakeReason.SUPERSEDED_BOOT)
 
 
@@ -120,6 +113,7 @@ class TunnelOptions(TypedDict, total=False):
         guard: rejects writes for apps owned by other clusters. Without it, only the writes of
             pinned and moved apps are checked.
         shutdown_timeout: seconds that requests in progress have to finish when the host stops.
+            Answers get longer while other hosts serve the app.
         outlast: when a newer process on this machine takes over, wait until that process has
             stopped, instead of raising `Superseded`.
     """
@@ -151,9 +145,7 @@ class TunnelClient(ABC):
     """
 
     def __init__(self, description: Description, options: TunnelOptions) -> None:
-        self._shutdown_timeout = check_shutdown_timeout(
-            options.get("shutdown_timeout", SHUTDOWN_TIMEOUT)
-        )
+        self.drain = Drain(options.get("shutdown_timeout", SHUTDOWN_TIMEOUT), self._has_substitute)
         self.pool: AppPool | Http2AppPool | None = None
         self.containers: Containers | None = None
         self.guard = options.get("guard")
@@ -173,7 +165,6 @@ class TunnelClient(ABC):
         self._machine = LocalMachine(self._boot_file)
         self._outlast = options.get("outlast", False)
         self._standby = False
-        self._is_replaced = False
         self._boot = self._sequence = self._version = self._dial_count = 0
         self._description = replace(description, release=own_release())
         pin = options.get("pin")
@@ -288,14 +279,14 @@ class TunnelClient(ABC):
         await self._shut_down()
 
     async def leave(self) -> None:
-        """Leave the rotation for good, and give requests `shutdown_timeout` seconds to finish."""
+        """Leave the rotation for good, and let the requests in progress finish."""
         self._stopping = True
         await cancel_and_wait(*self._tasks, *self._dials)
         await self._drain_tunnels()
 
     def hand_over(self) -> None:
         """Let requests finish however long they take, because a newer process serves new ones."""
-        self._is_replaced = True
+        self.drain.is_replaced = True
 
     async def _shut_down(self) -> None:
         await self.leave()
@@ -318,23 +309,44 @@ class TunnelClient(ABC):
         """Drain all tunnels and wait for requests in progress to finish."""
         for tunnel in self._open:
             tunnel.leave()
-        started_at = time.monotonic()
-        while self._open and time.monotonic() - started_at < self._drain_seconds():
-            self._wake.clear()
-            await wait_at_most(self._wake, _DRAIN_POLL_SECONDS)
-        if self._open:
-            seconds = self._drain_seconds()
-            _log.warning("%d tunnels were aborted after %g s", len(self._open), seconds)
+        if not self.drain.is_replaced and (self._superseded.is_set() or self._standby):
+            # No command waits for this process, so its subscriptions may stay too.
+            self.drain.timeout = max(self.drain.timeout, LONG_DRAIN_SECONDS)
+        await self.drain.run(
+            lambda: [request for tunnel in self._open for request in tunnel.requests()],
+            lambda: bool(self._open),
+            self._wake,
+            time.monotonic(),
+        )
         for tunnel in self._open:
             tunnel.abort()
 
-    def _drain_seconds(self) -> float:
-        timeout = self._shutdown_timeout
-        if self._is_replaced:
-            return max(tunnel.drain_seconds(timeout) for tunnel in self._open)
-        if self._superseded.is_set() or self._standby:
-            return max(timeout, SUPERSEDED_TIMEOUT)
-        return timeout
+    async def _has_substitute(self) -> bool | None:
+        """Return whether a gateway has other hosts for this one's requests, or None if unknown."""
+
+        async def ask(url: Address) -> bool | None:
+            try:
+                return parse_object(await self._check_in(url)).get("has_substitute") is True
+            except (OSError, TunnelRefused, ValueError) as error:
+                has_successor = isinstance(error, TunnelRefused) and error.reason in _HOST_IN_USE
+                return has_successor or None
+
+        urls = {*map(parse_address, self._known.urls), *self._gateways}
+        answers = set(await asyncio.gather(*map(ask, urls))) - {None}
+        return any(answers) if answers else None
+
+    async def _check_in(self, url: Address) -> bytes:
+        """Check in without claiming the host's ID. Raises OSError, TunnelRefused or ValueError."""
+        self._check_scheme([url])
+        async with asyncio.timeout(STANDBY_TIMEOUT):
+            connection = await self._dialer.connect([url], random.getrandbits(16), {})
+            try:
+                greeting = await connection.greet(url)
+                message = self._handshake_message(url, greeting, standby=True)
+                body, _nonce = await connection.check_in(url, message)
+            finally:
+                connection.abort()
+        return body
 
     # ---- standby ----
 
@@ -363,15 +375,7 @@ class TunnelClient(ABC):
     async def _is_vacant(self, url: Address) -> bool | None:
         """Return whether a gateway has no other process of this host, or None if it cannot say."""
         try:
-            self._check_scheme([url])
-            async with asyncio.timeout(STANDBY_TIMEOUT):
-                connection = await self._dialer.connect([url], random.getrandbits(16), {})
-                try:
-                    greeting = await connection.greet(url)
-                    message = self._handshake_message(url, greeting, standby=True)
-                    await connection.check_in(url, message)
-                finally:
-                    connection.abort()
+            await self._check_in(url)
         except (OSError, TunnelRefused, ValueError) as error:
             if isinstance(error, TunnelRefused) and error.reason in _HOST_IN_USE:
                 text = f"{error}; this process waits until that one stops"
@@ -763,7 +767,7 @@ class TunnelAgent(TunnelClient):
         self._app = pool_for(to, deployments, provider, http2=http2)
         self.pool = self._app
         self._handle_signals = handle_signals
-        self._leave_on_signal = LeaveOnSignal(self.leave, self._shutdown_timeout)
+        self._leave_on_signal = LeaveOnSignal(self.leave, self.drain.timeout)
 
     async def __aenter__(self) -> Self:
         await super().__aenter__()

@@ -13,6 +13,7 @@ from smartgw_hosts import system
 from smartgw_hosts.http import http2_library
 from smartgw_hosts.http.heads import MessageRefused, RequestHead, ResponseHead
 from smartgw_hosts.http.http2_session import (
+    CANCEL,
     ENHANCE_YOUR_CALM,
     INTERNAL_ERROR,
     REFUSED_STREAM,
@@ -33,7 +34,7 @@ from smartgw_hosts.sidecar.app_connection import (
     AppConnection,
     forwardable_trailers,
 )
-from smartgw_hosts.sidecar.drain import UNKNOWN_LENGTH_SECONDS, request_seconds, stream_seconds
+from smartgw_hosts.sidecar.drain import Ending, ending_of
 from smartgw_hosts.sidecar.replies import error_headers
 from smartgw_hosts.sidecar.uploads import Upload, UploadBudget
 from smartgw_hosts.sidecar.upstream import AppPool
@@ -295,10 +296,9 @@ class TunnelConnection(Http2ServerSession["TunneledRequest"]):
 
     # ---- closing ----
 
-    def drain_seconds(self, shutdown_timeout: float) -> float:
-        """Return how long a replaced host waits for the requests that the tunnel now carries."""
-        limits = [stream.drain_seconds(shutdown_timeout) for stream in self._streams.values()]
-        return max([stream_seconds(shutdown_timeout), *limits])
+    def requests(self) -> list[TunneledRequest]:
+        """Return the requests to the app that the tunnel now carries."""
+        return [stream for stream in self._streams.values() if not stream.is_control]
 
     def leave(self) -> None:
         super().leave()
@@ -315,10 +315,10 @@ class TunnelConnection(Http2ServerSession["TunneledRequest"]):
         """End the tunnel and all requests on it."""
         self.transport.abort()
 
-    def evict(self, stream: TunneledRequest) -> None:
-        """Reset a stream for lack of memory, with a code that does not blame the app."""
+    def cut(self, stream: TunneledRequest, error: int) -> None:
+        """Reset a stream, and discard what it has yet to send."""
         if self.is_stream_open(stream):
-            self._reset(stream.number, ENHANCE_YOUR_CALM)
+            self._reset(stream.number, error)
 
     def busy_containers(self) -> set[bytes]:
         """Return the names of the containers that have a request or WebSocket on this tunnel."""
@@ -434,15 +434,24 @@ class TunneledRequest:
         """Whether the app has switched to another protocol."""
         return self._relay is not None
 
-    def drain_seconds(self, shutdown_timeout: float) -> float:
-        """Return how long a replaced host waits for this request."""
-        if self.upgraded or self._control_body is not None:
-            return stream_seconds(shutdown_timeout)
-        if isinstance(self._app, AppStream) and not (self._done or self._responding):
-            # A gRPC client may stream for good, without a deadline and without an answer.
-            return max(shutdown_timeout, UNKNOWN_LENGTH_SECONDS)
-        head = b"".join([b"\r\n%b:%b" % (field[0], field[1]) for field in self._response])
-        return request_seconds(head, shutdown_timeout)
+    @property
+    def is_control(self) -> bool:
+        """Whether the request is for the host itself."""
+        return self._control_body is not None
+
+    def ending(self) -> Ending:
+        if self.upgraded:
+            return Ending.NEVER
+        if self._request is not None and self._responding:
+            lines = [b"%b:%b" % (field[0], field[1]) for field in self._response]
+            return ending_of(self._request.method, lines)
+        # A gRPC client may stream for good, without a deadline and without an answer.
+        may_stream = isinstance(self._app, AppStream) and not self._done
+        return Ending.UNKNOWN if may_stream else Ending.CERTAIN
+
+    def cut(self) -> None:
+        self._tunnel.cut(self, CANCEL)
+        self.lost()
 
     # ---- requests from the gateway ----
 
@@ -648,7 +657,7 @@ class TunneledRequest:
             "aborted a stalled request because the tunnel buffers are full: "
             "check for an app or clients that have stopped reading",
         )
-        self._tunnel.evict(self)
+        self._tunnel.cut(self, ENHANCE_YOUR_CALM)  # this code does not blame the app
         self.lost()
 
     # ---- the app ----

@@ -299,7 +299,8 @@ _COMMON = (
         "shutdown-timeout",
         "DURATION",
         _shutdown_timeout,
-        "time allowed for streams to finish in a deploy, and for all requests after SIGTERM "
+        "time that WebSockets and event streams get in a deploy or after SIGTERM, and that all "
+        "requests get if no other host serves the app "
         f"(default: {SHUTDOWN_TIMEOUT:g}s)",
     ),
     _switch("insecure", "allow tunnels to other machines without TLS (for development only)"),

@@ -16,6 +16,7 @@ from smartgw.cli.host.upstream import upstream_options
 from smartgw.client import systemd
 from smartgw.client.errors import CommandError
 from smartgw_hosts import system
+from smartgw_hosts.sidecar.drain import CutRequests
 
 _POLL_SECONDS: Final = 0.05
 
@@ -101,4 +102,15 @@ def _wait_for_retired(service: Service, replaced_pid: int, name: str, *, is_list
         judging.say(f"Waiting for the {name}'s requests to finish.")
         while is_finishing():
             time.sleep(_POLL_SECONDS)
-        judging.say(f"The {name} has finished its requests.")
+        judging.say(_describe_end(name, processes.read_cut(service.directory, awaited - {0})))
+
+
+def _describe_end(name: str, cut: CutRequests | None) -> str:
+    if cut is None:
+        return f"The {name} has no requests left, but the host did not report whether it cut any."
+    if cut:
+        return (
+            f"The {name} has no requests left. The host cut off {cut}. To give them longer in "
+            "later deploys, raise --shutdown-timeout."
+        )
+    return f"The {name} has finished its requests."

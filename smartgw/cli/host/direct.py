@@ -88,7 +88,10 @@ async def _serve(sidecar: Sidecar, agent: HostAgent, host: Host, direct: Direct)
     """
     cancel_on_signal()
     with suppress(asyncio.CancelledError):
-        async with Takeover(host, sidecar.pool) as takeover, AsyncExitStack() as stack:
+        async with (
+            Takeover(host, sidecar.pool, sidecar.drain) as takeover,
+            AsyncExitStack() as stack,
+        ):
             await _start(stack, sidecar, agent, direct, takeover)
             apps = ", ".join(ascii(app)[1:-1] for app in agent.description.apps)
             text = "host for %s: listening on %s, forwarding to %s, announced as %s"
@@ -209,6 +212,7 @@ def _create_host(host: Host, direct: Direct) -> tuple[HostAgent, Sidecar]:
         provider=host.provider,
         reuse_port=service_directory(host) is not None,
         shutdown_timeout=host.options.shutdown_timeout,
+        has_substitute=None if agent.renewal is None else agent.renewal.has_substitute,
     )
     return agent, sidecar
 

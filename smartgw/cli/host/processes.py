@@ -1,21 +1,23 @@
 """Tells the processes of a host's service, and the commands that change it, about each other.
 
 Each process describes itself in a file in the service's directory, and holds a lock on that file
-until it exits.
+until it exits. A replaced process leaves a second file, which says what it has cut.
 """
 
 import json
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import asdict, dataclass
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import BinaryIO, Final
 
 from smartgw_hosts import system
+from smartgw_hosts.sidecar.drain import CutRequests
 
 _PREFIX: Final = "process-"
 _MAX_BYTES: Final = 1_048_576
+_UNREADABLE: Final = (OSError, ValueError, TypeError, LookupError, RecursionError)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -49,16 +51,38 @@ def running(directory: Path) -> dict[int, Process]:
     return {process.pid: process for process in found if process is not None}
 
 
-def _read(path: Path) -> Process | None:
+def _open(path: Path) -> BinaryIO:
     # Root reads these files too, and the service could have put anything in their place.
-    opener = partial(system.open_nonblocking, follow_symlinks=False)
-    with suppress(OSError, ValueError, TypeError, LookupError, RecursionError):
-        with open(path, "rb", opener=opener) as file:
+    return open(path, "rb", opener=partial(system.open_nonblocking, follow_symlinks=False))
+
+
+def _read(path: Path) -> Process | None:
+    with suppress(*_UNREADABLE):
+        with _open(path) as file:
             if system.try_lock(file.fileno(), shared=True):
                 return None
             # An update is another line, which counts once it is complete.
             process = Process(**json.loads((file.read(_MAX_BYTES) or b"").split(b"\n")[-2]))
         return process if path.name == f"{_PREFIX}{process.pid}" else None
+    return None
+
+
+def report_cut(directory: Path, pid: int, cut: CutRequests) -> None:
+    """Leave the result of a drain until the next process starts, unless the disk is full."""
+    with suppress(OSError):
+        (directory / f"{_PREFIX}{pid}.cut").write_text(json.dumps(asdict(cut)))
+
+
+def read_cut(directory: Path, pids: Iterable[int]) -> CutRequests | None:
+    """Return what these processes have cut, or None if one of them has exited without saying."""
+    total = CutRequests()
+    with suppress(*_UNREADABLE, OverflowError):
+        for pid in pids:
+            with _open(directory / f"{_PREFIX}{pid}.cut") as file:
+                counts = json.loads(file.read(_MAX_BYTES))
+            total.subscriptions += int(counts["subscriptions"])
+            total.answers += int(counts["answers"])
+        return total
     return None
 
 

@@ -22,6 +22,7 @@ from smartgw.client.errors import CommandError
 from smartgw_hosts import system
 from smartgw_hosts.files import make_directory, write_atomic
 from smartgw_hosts.joining.identity import beside
+from smartgw_hosts.sidecar.drain import LONG_DRAIN_SECONDS
 
 _REPLACED_OPTIONS: Final = ("join", "join-file", "key", "id", "policy", "deploy-timeout")
 _FILE_OPTIONS: Final = ("upstream-ca", "gateway-ca", "token-file", "header-file")
@@ -139,7 +140,7 @@ def unit_text(service: Service, options: Options, engine_access: list[str]) -> s
             [sys.executable, "-P", "-m", "smartgw.cli.host.reload", str(service.unit)]
         ),
         role=json.dumps(asdict(Role.of(options))),
-        stop_timeout=int(options.shutdown_timeout) + 10,
+        stop_timeout=int(max(options.shutdown_timeout, LONG_DRAIN_SECONDS)) + 10,
         mounts="".join(f"{line}\n" for line in (*engine_access, *mounts)),
         environment=f"EnvironmentFile={service.environment}\n" if has_environment else "",
         capabilities="CAP_NET_BIND_SERVICE" if privileged_port else "",

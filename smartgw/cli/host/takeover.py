@@ -25,6 +25,7 @@ from smartgw.cli.host.unit import TAKEOVER_VARIABLE, TOKEN_FILE_NAME
 from smartgw.cli.host.upstream import pool_from
 from smartgw_hosts import system
 from smartgw_hosts.deploy.control import accepting_deploys
+from smartgw_hosts.sidecar.drain import Drain
 from smartgw_hosts.sidecar.upstream import AppPool
 
 _POLL_SECONDS: Final = 0.01
@@ -49,7 +50,8 @@ class Takeover:
     Outside a service, neither happens. Use this with `async with`.
     """
 
-    def __init__(self, host: Host, pool: AppPool | None) -> None:
+    def __init__(self, host: Host, pool: AppPool | None, drain: Drain) -> None:
+        self._drain = drain
         self._is_replaced = asyncio.Event()
         self._host = host
         self._pool = pool
@@ -102,7 +104,10 @@ class Takeover:
             provider.loopbacks.unsettle(provider.address.port)
         return self
 
-    async def __aexit__(self, *_: object) -> None:
+    async def __aexit__(self, error_type: type[BaseException] | None, *_: object) -> None:
+        # An interrupted drain has not counted what it leaves unfinished.
+        if self._directory is not None and self._drain.is_replaced and error_type is None:
+            processes.report_cut(self._directory, self._own.pid, self._drain.cut)
         await self._stack.aclose()
 
     async def complete(self, *, is_serving: bool) -> None:

@@ -141,7 +141,7 @@ async def _serve(host: Host, agent: TunnelClient, name: str) -> None:
     cancel_on_signal()
     pool = agent.pool if isinstance(agent.pool, AppPool) else None
     with suppress(asyncio.CancelledError):
-        async with Takeover(host, pool) as takeover, agent:
+        async with Takeover(host, pool, agent.drain) as takeover, agent:
             _log.info("%s: dialing %s", name, ", ".join(_connection(host).urls))
             while takeover.has_predecessor and not agent.tunnels:  # noqa: ASYNC110
                 await asyncio.sleep(_POLL_SECONDS)

@@ -381,6 +381,11 @@ class TunneledHosts:
         self._evaluate(host, grant, now)
         return host.process_number
 
+    def takes_requests(self, host_id: str) -> bool:
+        """Return False for a host or container whose tunnels are all closed or draining."""
+        host = self._hosts.get(split_host_id(host_id)[0])
+        return host is None or host.takes_requests
+
     def mark_draining(self, tunnel: TunnelId) -> None:
         """Record that a tunnel takes no new requests."""
         if (host_id := self._tunnels.get(tunnel)) is not None:

@@ -3,7 +3,16 @@
 import asyncio
 import math
 import time
-from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence, Set
+from collections.abc import (
+    AsyncIterator,
+    Callable,
+    Collection,
+    Iterable,
+    Iterator,
+    Mapping,
+    Sequence,
+    Set,
+)
 from dataclasses import replace
 from typing import Final
 
@@ -149,14 +158,13 @@ class KnownHosts:
         """Record the apps for which a host is healthy and not drained."""
         _reindex(self._routed_apps, self._routed_by_app, host_id, apps)
 
-    def has_other_hosts(self, app_id: str, host_id: str) -> bool:
-        """Return whether a healthy, undrained host other than `host_id` serves an app."""
-        return self._is_served_outside(app_id, (host_id,))
+    def serving(self, app_id: str) -> Iterator[HostRecord]:
+        """Yield the healthy, undrained hosts of an app."""
+        records = filter(None, map(self._record, self._routed_by_app.get(app_id, ())))
+        return (record for record in records if app_id in self.with_served_apps(record).apps)
 
     def _is_served_outside(self, app_id: str, host_ids: Collection[str]) -> bool:
-        others = (other for other in self._routed_by_app.get(app_id, ()) if other not in host_ids)
-        records = filter(None, map(self._record, others))
-        return any(app_id in self.with_served_apps(record).apps for record in records)
+        return any(record.host_id not in host_ids for record in self.serving(app_id))
 
     def apps_only_at(self, host_id: str, limit: int) -> list[str]:
         """Return those of the first apps of a host or its containers that no other host serves."""

@@ -1,8 +1,8 @@
 """Schedules the steps of a graceful drain.
 
 The order is: report not ready, stop accepting, close WebSockets, abort what is left. A stopping
-process cannot restart until it has exited. So it waits only briefly for streams, and no longer for
-other requests unless another gateway serves in the meantime.
+process cannot restart until it has exited. So it waits only briefly for subscriptions, and no
+longer for other requests unless another gateway serves in the meantime.
 """
 
 import asyncio
@@ -26,7 +26,7 @@ class DrainStep(StrEnum):
 
     RETIRE: close each connection after its response. STOP: stop accepting connections. RELEASE:
     close the listening sockets. CLOSE_IDLE: close idle connections and WebSockets. ABORT_STREAMS:
-    abort the streams that have been open since STOP, or since the previous ABORT_STREAMS.
+    abort the subscriptions that have been open since STOP, or since the previous ABORT_STREAMS.
     ABORT_ALL: abort the rest. RESUME: accept connections again.
     """
 
@@ -49,7 +49,7 @@ _DESCRIPTIONS = {
     DrainStep.STOP: "no longer accepting connections; finishing requests in flight",
     DrainStep.RELEASE: "closing the listening sockets",
     DrainStep.CLOSE_IDLE: "closing idle connections and WebSockets",
-    DrainStep.ABORT_STREAMS: "aborting streams; finishing other requests while a gateway is ready",
+    DrainStep.ABORT_STREAMS: "aborting subscriptions; finishing answers while a gateway is ready",
     DrainStep.ABORT_ALL: "aborting all remaining requests",
     DrainStep.RESUME: "drain canceled; serving traffic again",
 }

@@ -1,4 +1,4 @@
-"""Ends the streams of a stopping gateway, while its other requests go on."""
+"""Ends the subscriptions of a stopping gateway, while its other requests go on."""
 
 from smartgw.base.errors import Reason
 from smartgw.transport.downstream.listener import Listener
@@ -7,10 +7,9 @@ from smartgw.transport.upgrade import UpgradeRelay
 
 
 class OpenStreams:
-    """The upgraded connections, and the responses without a declared length, at one moment.
+    """The upgraded connections and other subscriptions at one moment.
 
-    Many ordinary responses have no declared length either, but they end soon. So only those that
-    are still open a while later are aborted.
+    Some of them do end, so only those that are still open a while later are aborted.
     """
 
     def __init__(self, listener: Listener) -> None:
@@ -20,7 +19,7 @@ class OpenStreams:
 
     def record(self) -> None:
         """Remember the streams that are open now."""
-        self._exchanges = [each for each in self._listener.exchanges() if each.is_open_ended]
+        self._exchanges = [each for each in self._listener.exchanges() if each.is_subscription]
         self._relays = set(self._listener.relays)
 
     def forget(self) -> None:

@@ -48,9 +48,10 @@ class ProcessesConfig(Section):
     drain_timeout: Seconds = Field(
         default=5.0,
         description=(
-            "Seconds that streams have to finish after a stopping gateway has stopped accepting "
-            "connections. The same goes for other requests, unless another gateway of the cluster "
-            "is ready. WebSockets receive a close frame shortly before the timeout."
+            "Seconds that event streams have to finish after a stopping gateway has stopped "
+            "accepting connections. The same goes for downloads and answers to writes, unless "
+            "another gateway of the cluster is ready. WebSockets receive a close frame shortly "
+            "before the timeout."
         ),
     )
     stream_drain_timeout: Wait = Field(

@@ -240,12 +240,13 @@ def test_requests_outlast_streams_while_another_gateway_is_ready(
     shutdown_cluster: Cluster, workers: int, connect: Connect, start_host: StartAnyHost
 ) -> None:
     finish = threading.Event()
+    chunked = b"Transfer-Encoding: chunked\r\n\r\n2\r\ndo\r\n"
     beginnings = {
         b"/write": b"",
         b"/download": b"HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\ndo",
-        b"/export": b"HTTP/1.1 200 OK\r\nContent-Disposition: attachment; filename=a.csv\r\n"
-        b"Transfer-Encoding: chunked\r\n\r\n2\r\ndo\r\n",
-        b"/stream": b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n1\r\na\r\n",
+        b"/export": b"HTTP/1.1 200 OK\r\nContent-Type: text/csv\r\n" + chunked,
+        b"/chat": b"HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\n" + chunked,
+        b"/stream": b"HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\n" + chunked,
     }
 
     def respond(connection: Connection, request: Request) -> None:
@@ -255,7 +256,7 @@ def test_requests_outlast_streams_while_another_gateway_is_ready(
             connection.reply(b"done")
         elif request.raw_target == b"/download":
             connection.send(b"ne")
-        elif request.raw_target == b"/export":
+        elif request.raw_target in (b"/export", b"/chat"):
             connection.send(b"2\r\nne\r\n0\r\n\r\n")
 
     changes: Config = {"processes": {"shutdown_delay": 0, "drain_timeout": 0.5}}
@@ -263,14 +264,15 @@ def test_requests_outlast_streams_while_another_gateway_is_ready(
     gateway = start_gateway(shutdown_cluster, changes, workers)
     try:
         host = start_host(gateway, per_request(respond))
-        write, download, export, stream = (connect(gateway) for _ in beginnings)
+        write, download, export, chat, stream = (connect(gateway) for _ in beginnings)
         rest = f"HTTP/1.1\r\nHost: {host.hostname}\r\n\r\n".encode()
         write.send(b"POST /write " + rest)
         download.send(b"GET /download " + rest)
         export.send(b"GET /export " + rest)
+        chat.send(b"POST /chat " + rest)
         stream.send(b"GET /stream " + rest)
-        assert (stream.head().status, stream.chunk()) == (200, b"a")
-        wait_until(lambda: len(host.upstream.requests) == 4)
+        assert (stream.head().status, stream.chunk()) == (200, b"do")
+        wait_until(lambda: len(host.upstream.requests) == len(beginnings))
         wait_until(
             lambda: f"gateway-{other.port}".encode() in gateway.internal("/api/v3/gateways")[1]
         )
@@ -280,7 +282,7 @@ def test_requests_outlast_streams_while_another_gateway_is_ready(
         wait_until(lambda: sum(map(gateway.log().count, steps)) >= 2)
         finish.set()
         assert write.read_response().body == download.read_response().body == b"done"
-        assert export.read_response().body == b"done"
+        assert export.read_response().body == chat.read_response().body == b"done"
         assert exit_code(gateway) == 0
     finally:
         finish.set()

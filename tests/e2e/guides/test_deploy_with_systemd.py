@@ -181,7 +181,7 @@ def test_two_slow_uploads_block_nobody_and_outlast_a_deploy(shop: Shop) -> None:
 
 @pytest.mark.parametrize("shop", ["express"], indirect=True)
 def test_open_streams_end_once_per_deploy_and_survive_a_rejected_one(shop: Shop) -> None:
-    workload = shop.workload(["websocket", "streamed_post"], hold_seconds=900)
+    workload = shop.workload(["websocket"], hold_seconds=900)
     with workload.running(shop.operator["laptop"].network):
         workload.wait_until_active()
         run_failing(shop.operator, shop.deploy_command("page_errors"))

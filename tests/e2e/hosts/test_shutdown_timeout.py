@@ -120,7 +120,7 @@ def test_a_stopping_host_ends_its_streams(gateway: Gateway, kind: str) -> None:
         with host, open_streams(gateway, f"{app_id}.{BASE_DOMAIN}"):
             host.signal(signal.SIGTERM)
             assert exit_code(host) == 0
-            assert "were aborted after 1 s" in host.log()
+            assert "cut off " in host.log()
 
 
 def test_an_app_is_down_while_its_only_host_finishes_a_stream(gateway: Gateway) -> None:

@@ -97,8 +97,8 @@ DOES_IO = _patterns("""
     smartgw_hosts.http: http2_scheduler http2_session reader relay tls tls_client writer
     smartgw_hosts.ownership: source
     smartgw_hosts.protocol: rate_limited_log
-    smartgw_hosts.sidecar: app_connection checks http loopback model_servers provider raw replies
-        server uploads upstream
+    smartgw_hosts.sidecar: app_connection checks drain http loopback model_servers provider raw
+        replies server uploads upstream
     smartgw_hosts.tunnel: agent connection dial http2_app known_gateways link pins
 """)
 # Modules that match DOES_IO but must stay pure.

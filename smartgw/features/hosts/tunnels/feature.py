@@ -43,7 +43,7 @@ class TunnelsFeature(Feature):
             hosts.dialed,
             hosts.registrar,
             on_hosts=hosts.known.apply_tunneled,
-            has_other_hosts=hosts.known.has_other_hosts,
+            serving=hosts.known.serving,
         )
         self._reported_replicas: tuple[tuple[str, str], ...] = ()
         context.heartbeat.reporters.append(self._report)

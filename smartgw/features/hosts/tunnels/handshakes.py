@@ -1,9 +1,10 @@
 """Accepts or rejects the handshakes of hosts, for tunnels and for check-ins."""
 
+import json
 import logging
 import time
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from typing import Final
 
@@ -12,10 +13,12 @@ from smartgw.base.fair_share import can_acquire_share
 from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.control.context import Context
 from smartgw.control.health.heartbeat import REPORT_SECONDS
-from smartgw.features.apps.queries import get_app
+from smartgw.features.apps.parsed import readable_rules
+from smartgw.features.apps.queries import get_app, get_rules
 from smartgw.features.hosts.dialed import TunneledHosts
 from smartgw.features.hosts.registry.pool import Pool
 from smartgw.features.hosts.registry.precedence import is_elsewhere
+from smartgw.features.hosts.registry.records import HostRecord
 from smartgw.features.hosts.settings import TunnelsConfig
 from smartgw.features.hosts.tunnels.addresses import ClusterAddresses
 from smartgw.features.hosts.tunnels.admission import (
@@ -34,6 +37,7 @@ from smartgw.features.hosts.tunnels.joining import (
     JoinWriter,
 )
 from smartgw.features.hosts.tunnels.keys import KeyTracker, ReportedPins
+from smartgw.features.hosts.tunnels.substitutes import has_substitute
 from smartgw.routing.tunnels import (
     AdmittedTunnel,
     HandshakeRequest,
@@ -113,7 +117,7 @@ class TunnelAdmission:
     Args:
         on_admitted: called when a tunnel has been added, before the host gets its response.
         has_all_hosts: returns whether the gateway is serving, and waits for no host to reconnect.
-        has_other_hosts: see `KnownHosts.has_other_hosts`.
+        serving: see `KnownHosts.serving`.
     """
 
     def __init__(
@@ -128,7 +132,7 @@ class TunnelAdmission:
         addresses: ClusterAddresses,
         on_admitted: Callable[[], None],
         has_all_hosts: Callable[[], bool],
-        has_other_hosts: Callable[[str, str], bool],
+        serving: Callable[[str], Iterable[HostRecord]],
     ) -> None:
         self._gateway = gateway
         self._pool = pool
@@ -139,7 +143,7 @@ class TunnelAdmission:
         self._addresses = addresses
         self._on_admitted = on_admitted
         self._has_all_hosts = has_all_hosts
-        self._has_other_hosts = has_other_hosts
+        self._serving = serving
         self._anonymous_limit = HandshakeLimiter()
         self.configure()
         self._open_rate_limit = HandshakeLimiter(handshakes=_MAX_OPENS_PER_MINUTE, failures=0)
@@ -239,14 +243,14 @@ class TunnelAdmission:
             return RefusedTunnel(HandshakeReason.NOT_READY, "internal gateway error; try again")
 
     async def _standby(self, pending: HandshakeRequest) -> bytes | RefusedTunnel:
-        """Tell a waiting process whether it may open tunnels."""
+        """Tell a process whether it may open tunnels, or whether it must hurry to stop."""
         admission = await self._authenticate(pending, self._trust(pending))
         if isinstance(admission, RefusedTunnel):
             return admission
         self._hosts.check_process(pending.opening, pending.client, time.monotonic())
         if not self._has_all_hosts():
             return RefusedTunnel(HandshakeReason.NOT_READY, "the gateway is starting or stopping")
-        return b"{}"
+        return json.dumps({"has_substitute": self._has_substitute(admission)}).encode()
 
     async def _check_in(self, pending: HandshakeRequest) -> bytes | RefusedTunnel:
         handshake, access = pending.opening, self._gateway.extensions.host_access
@@ -300,6 +304,7 @@ class TunnelAdmission:
             app_access=self._grants.app_access(host_id, admission.apps),
             app_refusal=self._grants.app_refusal(host_id, handshake.description.apps),
             has_other_hosts=self._shares_first_app(admission),
+            has_substitute=self._has_substitute(admission),
             gateways=self._addresses.address_of(self._gateway.settings.cluster)[0],
             keys=self._keys.cluster_keys,
             remote_keys=self._gateway.extensions.remote_gateways.keys_for(
@@ -318,7 +323,28 @@ class TunnelAdmission:
         if not named or named[0] not in admission.apps:
             return False
         is_refused = bool(self._grants.app_refusal(host_id, named[:1]))
-        return not is_refused and self._has_other_hosts(named[0], host_id)
+        return not is_refused and any(each.host_id != host_id for each in self._serving(named[0]))
+
+    def _has_substitute(self, admission: AcceptedTunnel) -> bool:
+        """Return whether a host has left the rotation, and other hosts serve all its requests."""
+        host_id = admission.handshake.claims.host_id
+        host = self._hosts.record(host_id) or self._pool.record(host_id)
+        if host is None or (host.reason != "left" and self._hosts.takes_requests(host_id)):
+            return False
+        # An agent names no apps, and it is the only way to its containers.
+        return bool(admission.apps) and all(
+            not self._grants.app_refusal(host_id, (app_id,))
+            and has_substitute(
+                host,
+                [
+                    each
+                    for each in self._serving(app_id)
+                    if self._hosts.takes_requests(each.host_id)
+                ],
+                readable_rules(get_rules(self._gateway.state, app_id)),
+            )
+            for app_id in admission.apps
+        )
 
     async def _authenticate(
         self, pending: HandshakeRequest, trust: TunnelTrust

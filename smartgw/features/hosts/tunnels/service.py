@@ -77,7 +77,7 @@ class HostTunnels:
         hosts: the table of tunneled hosts, which this object maintains.
         registrar: knows why an app is not served.
         on_hosts: called with the changed hosts and the IDs of removed hosts.
-        has_other_hosts: see `KnownHosts.has_other_hosts`.
+        serving: see `KnownHosts.serving`.
     """
 
     def __init__(
@@ -88,7 +88,7 @@ class HostTunnels:
         hosts: TunneledHosts,
         registrar: Registrar,
         on_hosts: Callable[[Sequence[HostRecord], Sequence[str]], None],
-        has_other_hosts: Callable[[str, str], bool],
+        serving: Callable[[str], Iterable[HostRecord]],
     ) -> None:
         self._gateway = gateway
         self._trust = trust
@@ -109,7 +109,7 @@ class HostTunnels:
             addresses=self.addresses,
             on_admitted=self._publish_and_poll,
             has_all_hosts=lambda: bool(own_replicas(gateway)) and not self.readiness.wait_reasons(),
-            has_other_hosts=has_other_hosts,
+            serving=serving,
         )
         self.readiness = TunnelReadiness(gateway, state, hosts, self.siblings)
         self.handover = TunnelHandover(hosts, self._grants.inherit)

@@ -23,7 +23,6 @@ from smartgw.cli.main import main
 from smartgw.client import systemd
 from smartgw.client.errors import CommandError
 from smartgw_hosts.joining.token import JoinToken
-from smartgw_hosts.sidecar.drain import SWITCH_SECONDS
 from smartgw_hosts.sidecar.options import read_app_address
 from tests.e2e.cli.host.test_host_service import calls, command_of, listen_for_notifications
 from tests.e2e.cli.host.test_host_tunnel import TunnelSetup, join_string, tunnel_setup
@@ -128,8 +127,8 @@ class Site:
     def deploy(self, address: str, *options: str) -> int:
         return main(["host", address, "--app", self.app, "--install", *options])
 
-    def visit(self, path: str = "/") -> str:
-        response = self._setup.gateway.request(f"{self.app}.{BASE_DOMAIN}", path)
+    def visit(self, path: str = "/", method: str = "GET") -> str:
+        response = self._setup.gateway.request(f"{self.app}.{BASE_DOMAIN}", path, method)
         return response.body.decode() if response.status == 200 else "failed"
 
     @contextmanager
@@ -284,42 +283,38 @@ def test_deploying_the_live_address_does_not_call_it_finished(
     assert site.manager.pid == pid
 
 
-def test_a_deploy_with_other_options_waits_for_requests_but_not_for_streams(
-    site: Site, monkeypatch: pytest.MonkeyPatch
+def test_a_deploy_with_other_options_waits_for_answers_and_names_what_it_cuts(
+    site: Site, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    begun, released, is_over = threading.Semaphore(0), threading.Event(), threading.Event()
+    begun, released = threading.Semaphore(0), threading.Event()
 
     def hold(connection: Connection, request: Request) -> None:
         if request.raw_target == b"/events":
             connection.send(b"HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\n\r\n:\n\n")
             begun.release()
-            is_over.wait(2 * WAIT_TIMEOUT)
-            return
+            released.wait(WAIT_TIMEOUT)
+            raise EOFError
         if request.raw_target == b"/long":
             begun.release()
             released.wait(WAIT_TIMEOUT)
         connection.reply(b"v2")
 
-    def release_after_the_streams_time(text: str) -> None:
-        if "for the old version's requests" in text:
-            timer.start()
-
-    timer = threading.Timer(SWITCH_SECONDS + 0.5, released.set)
     second = site.version("v2", page=hold)
     assert site.deploy(second.address, "--skip-checks") == 0
-    monkeypatch.setattr(judging, "say", release_after_the_streams_time)
-    with ThreadPoolExecutor(2) as pool, site.traffic() as results:
-        stream = pool.submit(site.visit, "/events")
+    assert "The old version has finished its requests." in errors(capsys)
+    with ThreadPoolExecutor(3) as pool, site.traffic() as results:
+        subscription = pool.submit(site.visit, "/events")
+        subscription.add_done_callback(lambda _: released.set())
+        streamed_answer = pool.submit(site.visit, "/events", "POST")
         long_request = pool.submit(site.visit, "/long")
-        assert all(begun.acquire(timeout=WAIT_TIMEOUT) for _ in range(2))
+        assert all(begun.acquire(timeout=WAIT_TIMEOUT) for _ in range(3))
         options = ("--app-version", "1.1", "--weight", "7", "--skip-comparison")
         assert site.deploy(site.first.address, "--id", site.service.host_id, *options) == 0
         assert released.is_set()
-        wait_until(stream.done)
-        is_over.set()
         second.kill()
-        assert long_request.result() == "v2"
+        assert (long_request.result(), streamed_answer.result()) == ("v2", ":\n\n")
     assert results.keys() == {"v1", "v2"}
+    assert "The host cut off 1 WebSocket or event stream." in errors(capsys)
 
 
 def test_a_deploy_can_change_the_protocol(site: Site) -> None:

@@ -100,7 +100,7 @@ class Gateway:
             hosts,
             registrar,
             self.dialed,
-            has_other_hosts=lambda _app, _host: False,
+            serving=lambda _app: (),
         )
         self.store.on_write.append(self.apply_state)
 
