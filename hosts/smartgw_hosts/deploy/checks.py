@@ -7,7 +7,6 @@ from dataclasses import dataclass
 from typing import Final
 
 from smartgw_hosts.deploy.app_check import CheckResult, check_app
-from smartgw_hosts.deploy.comparison import compare
 from smartgw_hosts.deploy.verdict import decide
 from smartgw_hosts.sidecar.provider import Provider
 from smartgw_hosts.sidecar.upstream import AppPool
@@ -28,11 +27,14 @@ class Checks:
         timeout: How many seconds it has to pass its health check, and then to answer a read.
         skip_comparison: Whether its health check is enough.
         url: The app's public URL, or "" if it has none.
+        is_public: Whether anyone can reach all of the app. Otherwise, it may trust whoever gets
+            past the gateway, and act on links that no crawler could follow.
     """
 
     timeout: float = DEPLOY_TIMEOUT
     skip_comparison: bool = False
     url: str = ""
+    is_public: bool = False
 
 
 async def verify(
@@ -59,14 +61,19 @@ async def _require_health(new: AppPool, timeout: float, say: Callable[[str], Non
 async def _require_good_answers(
     old: AppPool | None, new: AppPool, checks: Checks, say: Callable[[str], None]
 ) -> None:
+    # Imported lazily, so that a host loads the HTML parser only for a deploy.
+    from smartgw_hosts.deploy.comparison import compare
+
     provider = new.provider
     assert provider is not None
     has_health_check = provider.check is not None
     seen = "has passed its health check" if has_health_check else "accepts connections"
-    say(f"{provider.address} {seen}. Trying it with reads, whose answers no visitor sees.")
+    say(f"{provider.address} {seen}. Trying it with a few requests of the host's own.")
     timeout = max(checks.timeout, provider.check_timeout)
     try:
-        reads = await compare(old, new, url=checks.url, timeout=timeout)
+        reads = await compare(
+            old, new, url=checks.url, timeout=timeout, follows_links=checks.is_public
+        )
     except ModuleNotFoundError as error:
         raise BrokenVersion(
             f"comparing versions over HTTP/2 needs {error.name}; install the extra `tunnel`, or "

@@ -1,7 +1,8 @@
-"""Lets `smartgw host --install` have a new version judged by the service, which has the visitors.
+"""Lets `smartgw host --install` have a new version judged by the service.
 
-The service listens on a Unix socket in its own directory. The command sends a `Request` as a line
-of JSON. The service sends `progress` events, and ends with `passed` or `failed`. Nothing changes in
+Only the service knows its visitors' hostname, and reaches the app as its own user and from its own
+sandbox. It listens on a Unix socket in its directory. The command sends a `Request` as a line of
+JSON. The service sends `progress` events, and ends with `passed` or `failed`. Nothing changes in
 the service: the version that has passed is served by a new process.
 """
 
@@ -87,7 +88,7 @@ async def accepting_deploys(
                 )
             stack.callback(server.close)
         except OSError as error:
-            _log.warning("deploys cannot try a new version with visitors' reads: %s", error)
+            _log.warning("deploys cannot ask this process to try a new version: %s", error)
         try:
             yield
         finally:

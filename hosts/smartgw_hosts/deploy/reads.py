@@ -1,19 +1,23 @@
-"""Sends one read to a version of an app, on a connection of its own, and reports the answer."""
+"""Requests a page from a version of an app, like a new visitor, and reports the answer."""
 
 import asyncio
 import time
+from collections.abc import Iterable
 from contextlib import closing
+from dataclasses import replace
 from typing import Final
-from urllib.parse import quote, urljoin, urlsplit
+from urllib.parse import quote
 
-from smartgw_hosts.deploy.verdict import NO_RESPONSE, STREAM_RESET, Answer
-from smartgw_hosts.http.heads import RequestHead, ResponseHead, parse_request
+from smartgw_hosts.deploy.links import USER_AGENT, site_target
+from smartgw_hosts.deploy.verdict import NO_RESPONSE, REDIRECT_LOOP, STREAM_RESET, Answer
+from smartgw_hosts.http.heads import MessageRefused, ResponseHead, parse_request
 from smartgw_hosts.sidecar.app_connection import BOUNDS, SIDECAR_HEADERS
 from smartgw_hosts.sidecar.provider import Provider
 from smartgw_hosts.sidecar.upstream import AppPool
 from smartgw_hosts.tasks import wait_at_most
 
-_MAX_REDIRECTS: Final = 3
+_MAX_REDIRECTS: Final = 10
+"""A longer chain counts as a loop, also if its URL changes each time."""
 _MAX_LOCATION: Final = 2_048
 _ENOUGH_BYTES: Final = 1 << 20
 """A response counts as complete after this much of its body."""
@@ -22,86 +26,83 @@ _STREAM_SECONDS: Final = 1.0
 _CLOSED: Final = Answer(NO_RESPONSE, "a closed connection")
 
 
-async def send_read(version: AppPool, request: RequestHead, head: bytes, timeout: float) -> Answer:
-    """Send a request without a body, whose HTTP/1 `head` includes the empty line."""
+async def get_page(version: AppPool, host: str, target: str, timeout: float) -> Answer:
+    """Request a page of the site at `host`, and follow redirects within that site."""
+    assert version.provider is not None
     # The version's own pool refuses connections while the app is too busy for its health check.
     pool = AppPool(version.host, version.port, provider=version.provider)
     pool.logs_state = False
+    send = _send_http2 if version.http2 else _send_http1
+    # Some apps set a cookie, and redirect to the same page.
+    cookies: dict[bytes, bytes] = {}
     deadline = asyncio.timeout(timeout)
     try:
         with closing(pool):
             async with deadline:
-                if version.http2:
-                    return await _send_http2(pool, head)
-                return await _send_http1(pool, request, head)
+                for _ in range(1 + _MAX_REDIRECTS):
+                    head = _visitor_head(version.provider, host, target, cookies.values())
+                    answer = replace(await send(pool, head), target=target)
+                    if not (target := _redirect_target(answer, host)):
+                        return answer
+                    cookies |= {pair.partition(b"=")[0]: pair for pair in answer.cookies}
+    except MessageRefused:
+        return Answer(NO_RESPONSE, "an invalid cookie or redirect")
     except OSError:
         problem = f"no response within {timeout:g} s" if deadline.expired() else "no connection"
         return Answer(NO_RESPONSE, problem)
+    return Answer(REDIRECT_LOOP, "a redirect loop")
 
 
-async def get_home_page(version: AppPool, host: str, timeout: float) -> Answer:
-    """Request `/` like a visitor of `host`, and follow redirects within that site."""
-    assert version.provider is not None
-    try:
-        async with asyncio.timeout(timeout):
-            target = "/"
-            for _ in range(1 + _MAX_REDIRECTS):
-                head = _visitor_head(version.provider, host, target)
-                request = parse_request(head, SIDECAR_HEADERS, BOUNDS)
-                answer = await send_read(version, request, head + b"\r\n\r\n", timeout)
-                if not (target := _redirect_target(answer, host, target)):
-                    break
-            return answer
-    except TimeoutError:
-        return Answer(NO_RESPONSE, f"no response within {timeout:g} s")
-
-
-def _visitor_head(provider: Provider, host: str, target: str) -> bytes:
+def _visitor_head(provider: Provider, host: str, target: str, cookies: Iterable[bytes]) -> bytes:
+    """Return an HTTP/1 head without the empty line."""
     lines = [
         f"GET {target} HTTP/1.1".encode(),
         f"Host: {host}".encode(),
-        b"User-Agent: smartgw-deploy",
+        f"User-Agent: {USER_AGENT}".encode(),
         b"Accept: text/html, */*",
         *provider.check_headers(host, time.monotonic()),
     ]
+    if cookie := b"; ".join(cookies):
+        lines.append(b"Cookie: " + cookie)
     return b"\r\n".join(lines)
 
 
-def _redirect_target(answer: Answer, host: str, target: str) -> str:
+def _redirect_target(answer: Answer, host: str) -> str:
     """Return the next target if the answer is a redirect within the site, or else ""."""
     if not (300 <= answer.status < 400 and 0 < len(answer.location) <= _MAX_LOCATION):
         return ""
-    try:
-        url = urlsplit(urljoin(f"https://{host}{target}", answer.location))
-    except ValueError:
-        return ""
-    if url.netloc.lower() != host.lower():
-        return ""
-    path = url.path or "/"
-    return quote(f"{path}?{url.query}" if url.query else path, "/?%&=+:@,;", "latin-1")
+    return quote(site_target(answer.location, host, answer.target), "/?%&=+:@,;", "latin-1")
+
+
+def _answer_of(status: int, headers: Iterable[tuple[bytes, bytes]]) -> Answer:
+    fields = [(name.lower(), value.strip()) for name, value in headers]
+    return Answer(
+        status,
+        location=dict(fields).get(b"location", b"").decode("latin-1"),
+        cookies=tuple(value.partition(b";")[0] for name, value in fields if name == b"set-cookie"),
+    )
 
 
 class _Receiver:
-    """Discards an HTTP/1 response, and keeps its `answer`."""
+    """Receives an HTTP/1 response."""
 
     def __init__(self) -> None:
         self.answer = _CLOSED
         self.has_length = False
         self.has_begun = asyncio.Event()
         self.has_ended = asyncio.Event()
-        self._received = 0
+        self.body = bytearray()
 
     def on_head(self, raw: bytes, response: ResponseHead) -> None:
         if response.status >= 200:
-            headers = (line.partition(b":") for line in response.lines)
-            location = next((v for name, _, v in headers if name.lower() == b"location"), b"")
-            self.answer = Answer(response.status, location=location.strip().decode("latin-1"))
+            headers = (line.partition(b":")[::2] for line in response.lines)
+            self.answer = _answer_of(response.status, headers)
             self.has_length = response.length >= 0
             self.has_begun.set()
 
     def on_body(self, payload: bytes) -> None:
-        self._received += len(payload)
-        if self._received >= _ENOUGH_BYTES:
+        self.body += payload[: _ENOUGH_BYTES - len(self.body)]
+        if len(self.body) == _ENOUGH_BYTES:
             self.has_ended.set()
 
     def on_end(self, trailers: list[bytes]) -> None:
@@ -120,16 +121,17 @@ class _Receiver:
         """Do nothing, because a read has no body."""
 
 
-async def _send_http1(pool: AppPool, request: RequestHead, head: bytes) -> Answer:
+async def _send_http1(pool: AppPool, head: bytes) -> Answer:
+    request = parse_request(head, SIDECAR_HEADERS, BOUNDS)
     connection = await pool.connect()
     if connection.transport.is_closing():
         return _CLOSED
     receiver = _Receiver()
     try:
-        connection.send_request(receiver, request, head)
+        connection.send_request(receiver, request, head + b"\r\n\r\n")
         await receiver.has_begun.wait()
         await wait_at_most(receiver.has_ended, None if receiver.has_length else _STREAM_SECONDS)
-        return receiver.answer
+        return replace(receiver.answer, text=receiver.body.decode("latin-1"))
     finally:
         connection.release(clean=False)
 
@@ -152,9 +154,8 @@ async def _send_http2(pool: AppPool, head: bytes) -> Answer:
             session.receive_data(data)
             for event in session.events():
                 if isinstance(event, http2_library.ResponseReceived):
-                    headers = dict(event.headers)
-                    location = headers.get(b"location", b"").decode("latin-1")
-                    return Answer(int(headers[b":status"]), location=location)
+                    headers = [(field[0], field[1]) for field in event.headers]
+                    return _answer_of(int(dict(headers)[b":status"]), headers)
                 if isinstance(event, http2_library.StreamClosed):
                     return Answer(STREAM_RESET, "a reset stream")
     except OSError, http2_library.NGH2Error:
@@ -165,7 +166,7 @@ async def _send_http2(pool: AppPool, head: bytes) -> Answer:
 
 
 def _http2_headers(head: bytes, *, has_tls: bool) -> list[tuple[bytes, bytes]]:
-    first, *lines = head.rstrip(b"\r\n").split(b"\r\n")
+    first, *lines = head.split(b"\r\n")
     method, target, _ = first.split(b" ")
     parts = (line.partition(b":") for line in lines)
     headers = {name.lower(): value.strip() for name, _, value in parts}

@@ -4,21 +4,21 @@ The new version fails if it mostly fails reads that the old version then answers
 fails in both versions counts for neither, and a version of which nothing good was seen is rejected.
 """
 
-import re
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import Final
 
 from smartgw_hosts.sidecar.checks import HOST_REJECTIONS
 
+HOME: Final = "/"
 NO_RESPONSE: Final = 0
+REDIRECT_LOOP: Final = 498
+"""Counts like a refusal, so an app that loops in both versions can still be deployed."""
 STREAM_RESET: Final = 499
 """Stands for a reset HTTP/2 stream, which is how some gRPC servers decline a GET."""
-_BAD_REQUESTS: Final = (400, 421)
-_MISSING: Final = (404, 410)
-_FILE: Final = re.compile(r"\.(?!(?:html?|php|aspx?|jsp)\Z)[a-z][a-z0-9]{0,10}\Z", re.IGNORECASE)
-_MAX_PATH_SHOWN: Final = 80
+_BAD_REQUESTS: Final = (400, 421, REDIRECT_LOOP)
+_REFUSALS: Final = (*HOST_REJECTIONS, STREAM_RESET, REDIRECT_LOOP)
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,11 +28,17 @@ class Answer:
     Attributes:
         problem: What happened instead of a complete response, such as "a closed connection".
         location: The Location header of a redirect.
+        cookies: The cookies that the response sets, each as `NAME=VALUE`.
+        target: What was requested last, after any redirects.
+        text: The start of the body.
     """
 
     status: int
     problem: str = ""
     location: str = ""
+    cookies: tuple[bytes, ...] = ()
+    target: str = HOME
+    text: str = field(default="", repr=False)
 
     @property
     def is_good(self) -> bool:
@@ -51,19 +57,16 @@ class ComparedRead:
     """A read that the new version has been tried with.
 
     Attributes:
-        path: Without the query, which may contain a token.
         old: The old version's answer afterward. None if the new version's answer was good, or
             there is no old version.
-        is_own: Whether the host made the request up, instead of copying a visitor's.
     """
 
     path: str
     new: Answer
     old: Answer | None = None
-    is_own: bool = False
 
     def __str__(self) -> str:
-        text = f"{ascii(self.path[:_MAX_PATH_SHOWN])[1:-1]} got {self.new} from the new version"
+        text = f"{self.path} got {self.new} from the new version"
         return text if self.old is None else f"{text}, and {self.old} from the old one"
 
 
@@ -81,28 +84,22 @@ class _Outcome(Enum):
     INCONCLUSIVE = auto()
 
 
-def is_file(path: str) -> bool:
-    """Return whether a path looks like that of a static file, such as `/app.3f9a1c.js`."""
-    return _FILE.search(path) is not None
-
-
 def _outcome(read: ComparedRead) -> _Outcome:
     new, old = read.new, read.old or Answer(NO_RESPONSE)
-    # A release may rename its files, and often still serves them when all its pages are broken.
-    if is_file(read.path) and (new.is_good or new.status in _MISSING):
-        return _Outcome.INCONCLUSIVE
     if new.is_good:
         return _Outcome.PASSED
     if old.is_good:
         return _Outcome.FAILED
+    if read.path != HOME and new.is_client_error:
+        return _Outcome.INCONCLUSIVE  # a new page may need a login
     if old.is_client_error:
         # An API may have no page at `/`, but it must not begin to crash or to refuse its hostname.
-        is_refused = new.status in (*HOST_REJECTIONS, STREAM_RESET) and new.status != old.status
+        is_refused = new.status in _REFUSALS and new.status != old.status
         if is_refused or not new.is_client_error:
             return _Outcome.FAILED
     elif not new.is_client_error or new.status in _BAD_REQUESTS:
         return _Outcome.INCONCLUSIVE
-    return _Outcome.PASSED if read.is_own else _Outcome.INCONCLUSIVE
+    return _Outcome.PASSED
 
 
 def is_decided(reads: Sequence[ComparedRead], pending: int) -> bool:
@@ -116,13 +113,13 @@ def decide(reads: Sequence[ComparedRead], *, has_health_check: bool) -> Verdict:
     """Return the verdict on a new version.
 
     Args:
-        reads: At least one.
+        reads: That of `/` comes first.
         has_health_check: Whether the version has answered a request for a health check path well.
     """
     passed = [read for read in reads if _outcome(read) is _Outcome.PASSED]
     failed = [read for read in reads if _outcome(read) is _Outcome.FAILED]
     if failed:
-        # A tie fails, so that a working `/` does not outvote a quiet app's only visitor.
+        # A tie fails, so that a working `/` does not outvote the only other page.
         count = f"{len(failed)} of {_reads(len(passed) + len(failed))}"
         return Verdict(len(passed) > len(failed), f"failed {count}: {failed[0]}")
     if good := [read for read in reads if read.new.is_good]:
@@ -131,7 +128,7 @@ def decide(reads: Sequence[ComparedRead], *, has_health_check: bool) -> Verdict:
         return Verdict(True, f"answered {len(good)} of {_reads(len(reads))} well")
     if passed:
         return Verdict(True, f"responds: {passed[0]}")
-    read = next((read for read in reads if read.is_own), reads[0])
+    read = reads[0]
     is_shared_error = read.old is not None and min(read.new.status, read.old.status) >= 500
     if is_shared_error and has_health_check:
         return Verdict(True, f"has shown only that its health check works: {read}")

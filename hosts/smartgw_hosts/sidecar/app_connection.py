@@ -107,7 +107,6 @@ class ConnectionPool(Protocol):
     provider: Provider | None
     tls: ssl.SSLContext | None
     served_host: bytes
-    on_served: Callable[[RequestHead, bytes], None] | None
     last_sent: int
     last_answered: int
 
@@ -132,7 +131,6 @@ class AppConnection(asyncio.Protocol):
         self._client: Client | None = None
         self._request: RequestHead | None = None
         self._number = 0  # the position of the request among those of the pool
-        self._head = b""
         self._input = b""
         self._offset = 0  # offset of the unprocessed input
         self._read_scheduled = False  # reading continues in the next loop iteration
@@ -168,7 +166,6 @@ class AppConnection(asyncio.Protocol):
         self._client = client
         self._request = request
         self._number = self._pool.last_sent = self._pool.last_sent + 1
-        self._head = head
         self._body = None
         self._until_close = False
         self._received_data = False
@@ -332,8 +329,6 @@ class AppConnection(asyncio.Protocol):
             raw = repair_headers(raw) or raw
         if 200 <= response.status < 300 or response.status == 304:
             self._pool.served_host = self._request.authority
-            if self._pool.on_served is not None:
-                self._pool.on_served(self._request, self._head)
         if response.status == 101:
             if not self._request.upgrade or not response.upgrade:
                 raise MessageRefused(502, "the app switched protocols without an upgrade request")

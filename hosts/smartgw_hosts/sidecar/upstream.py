@@ -94,7 +94,6 @@ class AppPool:
         logs_state: log when the app goes down or comes back.
         first_result: set after the first result of `watch`.
         served_host: the Host header of the latest request that got status 2xx or 304, or empty.
-        on_served: called with each such request, and with its head as given to `send_request`.
         last_sent, last_answered: serial numbers of the latest request sent and answered.
         provider: rewrites requests, or None.
         http2: whether the app speaks HTTP/2.
@@ -127,7 +126,6 @@ class AppPool:
         self.first_result = asyncio.Event()
         self.served_host = b""
         self.last_sent = self.last_answered = 0
-        self.on_served: Callable[[RequestHead, bytes], None] | None = None
         self._open: set[AppConnection] = set()
         self._idle: list[AppConnection] = []
         self._prune_timer: asyncio.TimerHandle | None = None

@@ -16,12 +16,13 @@ from smartgw.cli.host.upstream import upstream_options
 from smartgw.client import systemd
 from smartgw.client.errors import CommandError
 from smartgw_hosts import system
+from smartgw_hosts.joining.messages import CheckInResponse
 from smartgw_hosts.sidecar.drain import CutRequests
 
 _POLL_SECONDS: Final = 0.05
 
 
-def deploy(service: Service, host: Host, unit: str, app_url: str) -> None:
+def deploy(service: Service, host: Host, unit: str, enrolled: CheckInResponse) -> None:
     """Create or update a service, and return once its earlier processes have finished.
 
     Raises:
@@ -36,7 +37,7 @@ def deploy(service: Service, host: Host, unit: str, app_url: str) -> None:
         serving = split_options(process.options) if process else read_options(previous)
         changes_app = upstream_options(serving) != upstream_options(read_options(unit))
         if previous and changes_app and not host.options.skip_checks:
-            judging.require_good_version(service, host, unit, app_url, is_running=bool(old_pid))
+            judging.require_good_version(service, host, unit, enrolled, is_running=bool(old_pid))
 
         # The unit says which version is live, so the process must not be left behind it.
         with system.uninterrupted(), restoring_on_error(service):

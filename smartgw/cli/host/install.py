@@ -125,7 +125,7 @@ def _install(host: Host, docker_host: str | None, earlier: Mapping[str, Role]) -
         engine_access = [] if docker_host is None else engine_settings(docker_host)
         enrolled = asyncio.run(_enroll(host))
         is_first = _is_first_host(service, host, enrolled, earlier)
-        deploy(service, host, unit_text(service, options, engine_access), enrolled.app_url)
+        deploy(service, host, unit_text(service, options, engine_access), enrolled)
     if host.provider is None:
         return _Result(enrolled=enrolled)
     is_app_excused = is_first or options.skip_checks

@@ -16,6 +16,7 @@ from smartgw.client.errors import CommandError
 from smartgw_hosts import system
 from smartgw_hosts.deploy.checks import BrokenVersion, Checks, verify
 from smartgw_hosts.deploy.control import Request, socket_path
+from smartgw_hosts.joining.messages import CheckInResponse
 
 _SPARE_SECONDS: Final = 60.0
 """How much longer than its own timeouts the service may stay silent."""
@@ -28,7 +29,7 @@ def say(text: str) -> None:
 
 
 def require_good_version(
-    service: Service, host: Host, unit: str, app_url: str, *, is_running: bool
+    service: Service, host: Host, unit: str, enrolled: CheckInResponse, *, is_running: bool
 ) -> None:
     """Raise CommandError unless the version in a new unit may replace the installed one."""
     previous = service.unit.read_text()
@@ -38,15 +39,17 @@ def require_good_version(
     checks = Checks(
         timeout=host.options.deploy_timeout,
         skip_comparison=host.options.skip_comparison,
-        url=app_url,
+        url=enrolled.app_url,
+        # The level is that of the first app, and the visitors' hostname may be another's.
+        is_public=enrolled.app_access == "public" and len(new_apps) == 1,
     )
     request = Request(host_id=host.id, options=upstream_options(read_options(unit)), checks=checks)
     mounts = {line for line in unit.splitlines() if line.startswith("BindReadOnlyPaths=")}
     sees_new_files = mounts <= set(previous.splitlines())
-    # The reads of an app's visitors must not reach a server that is only for other apps.
-    may_copy_reads = bool(old_apps) and old_apps <= new_apps
+    # The visitors' hostname may be that of an app which the new version does not have.
+    keeps_apps = bool(old_apps) and old_apps <= new_apps
     try:
-        can_ask = sees_new_files and may_copy_reads
+        can_ask = sees_new_files and keeps_apps
         if not (can_ask and _ask_service(service, host, request)):
             old_options = upstream_options(read_options(previous)) if old_apps & new_apps else None
             asyncio.run(_judge_here(old_options, request))
@@ -57,7 +60,7 @@ def require_good_version(
 
 
 async def _judge_here(old_options: Sequence[tuple[str, str]] | None, request: Request) -> None:
-    """Judge a version without any visitor's read. Raises BrokenVersion."""
+    """Judge a version in this process. Raises BrokenVersion."""
     with ExitStack() as pools:
         new = pools.enter_context(closing(pool_from(request.options)))
         old = None

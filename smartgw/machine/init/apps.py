@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import secrets
 import shlex
 import socket
+import sys
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Final, Self
@@ -31,11 +33,14 @@ from smartgw.features.hosts.tokens import (
 )
 from smartgw.machine.supervisor.local_hosts import LocalHost, credentials_digest, join_token_ids
 from smartgw_hosts import keyfile
+from smartgw_hosts.deploy.checks import BrokenVersion, Checks, verify
 from smartgw_hosts.joining.token import JoinToken
 from smartgw_hosts.protocol.addresses import Address
 from smartgw_hosts.protocol.identity import SEED_BYTES
 from smartgw_hosts.resolver import app_lookup
 from smartgw_hosts.sidecar.options import expand_port
+from smartgw_hosts.sidecar.provider import Provider
+from smartgw_hosts.sidecar.upstream import AppPool
 
 if TYPE_CHECKING:
     from smartgw.client.api_types import AppResource
@@ -105,6 +110,43 @@ class Site:
 def https_url(hostname: str, machine: Machine) -> str:
     port = "" if machine.ports.https == 443 else f":{machine.ports.https}"
     return f"https://{hostname}{port}/"
+
+
+def check_new_version(
+    api: ApiClient, directory: MachineDirectory, machine: Machine, app: AppOption, *, compares: bool
+) -> None:
+    """Raise CommandError if a running app's new URL fails the checks of a deploy.
+
+    A container's command is its whole configuration, so it is not checked when it starts.
+    """
+    host = LocalHost.load_all(directory).get(app.name)
+    if host is None or host.url == str(app.address) or _is_in_foreground(directory):
+        return
+    old_address = app_address(host.url)
+    response = api.request("GET", f"/api/v3/apps/{app.name}")
+    if response.status == 404 or not _is_listening(old_address):
+        return  # no visitor has anything to lose
+    record = api.result(response)
+    served = [name for name in record["served"] if not name.startswith("*")]
+    # An app may allow only the hostname that its owner has chosen.
+    hostname = next((name for name in served if name in record["hostnames"]), None)
+    checks = Checks(
+        skip_comparison=not compares,
+        url=https_url(hostname or served[0], machine) if served else "",
+        is_public=record["access"]["level"] == "public",
+    )
+    try:
+        asyncio.run(_verify(old_address, app.address, checks))
+    except BrokenVersion as error:
+        raise CommandError(f"{error}. Requests for {app.name} still go to {host.url}") from None
+
+
+async def _verify(old: Address, new: Address, checks: Checks) -> None:
+    def pool_at(address: Address) -> closing[AppPool]:
+        return closing(AppPool(address.host, address.port, provider=Provider(address)))
+
+    with pool_at(old) as old_pool, pool_at(new) as new_pool:
+        await verify(old_pool, new_pool, checks, lambda text: print(text, file=sys.stderr))
 
 
 def connect_app(

@@ -99,6 +99,11 @@ COMMAND = Command(
             help=f"guard each --app with {POLICY_HELP}",
         ),
         argument(
+            "--skip-comparison",
+            action="store_true",
+            help="switch an --app to a new URL without comparing its answers with the old URL's",
+        ),
+        argument(
             "--cluster",
             metavar="ID",
             type=argument_type(check_cluster),

@@ -124,6 +124,9 @@ def initialize(args: argparse.Namespace) -> int:
             if not is_new:
                 apps.retry_certificates(client, domain, (app.name for app in args.app or ()))
             for app in args.app or ():
+                apps.check_new_version(
+                    client, directory, machine, app, compares=not args.skip_comparison
+                )
                 sites += apps.connect_app(
                     client, directory, machine, app, policy=args.policy, read_hash=read_hash
                 )

@@ -15,7 +15,8 @@ import pytest
 
 from smartgw.features.gateways.local.directory import MachineDirectory
 from smartgw.machine.cli.options import DEFAULT_PORTS
-from tests.support.apps.upstreams import Upstream, serve
+from smartgw.machine.supervisor.local_hosts import LocalHost
+from tests.support.apps.upstreams import Upstream, per_request, serve
 from tests.support.certs.pebble import Pebble
 from tests.support.clients.tls import TlsDownstream
 from tests.support.demo.running_demo import is_open
@@ -161,10 +162,10 @@ def test_a_local_trial_grows_and_keeps_changes(machine: Machine, tmp_path: Path)
         )
         return result.returncode == 0
 
-    def repeat_init(url: str) -> str:
+    def repeat_init(url: str, *options: str, status: int = 0) -> str:
         app = f"--app=shop,shop.test={url}"
-        code, _, errors = run("init", "--domain=apps.localhost", app, f"--dir={first}")
-        assert code == 0, errors
+        code, _, errors = run("init", "--domain=apps.localhost", app, f"--dir={first}", *options)
+        assert code == status, errors
         return " ".join(errors.split())
 
     with machine.init(first, "apps.localhost", "shop,shop.test") as process:
@@ -182,6 +183,15 @@ def test_a_local_trial_grows_and_keeps_changes(machine: Machine, tmp_path: Path)
         assert "two labels" in run(*show_root, "no name")[2]
 
         _succeed(first, "apps", "set", "shop", "--limit=5000", "--remove-hostnames=shop.test")
+        failing = per_request(lambda connection, _: connection.reply(b"", "500 Broken"))
+        with contextlib.closing(Upstream(failing)) as broken:
+            refusal = repeat_init(broken.address, status=1)
+            assert "/ got status 500 from the new version, and status 200" in refusal
+            assert f"still go to {machine.app.address}" in refusal
+            assert LocalHost.load_all(MachineDirectory(first))["shop"].url == machine.app.address
+            repeat_init(broken.address, "--skip-comparison")
+            wait_until(lambda: not is_served(machine.https))
+        # While the app is down, a new URL has nothing to prove.
         unused = f"http://127.0.0.1:{free_port()}"
         warnings = repeat_init(unused)
         assert f"nothing is listening at {unused}: start your app" in warnings

@@ -8,7 +8,6 @@ import h2.events
 import pytest
 from aiohttp import web
 
-from smartgw_hosts.deploy import comparison
 from smartgw_hosts.deploy.checks import BrokenVersion, Checks, verify
 from smartgw_hosts.sidecar.options import read_app_address
 from smartgw_hosts.sidecar.provider import Provider
@@ -20,6 +19,7 @@ from tests.support.hosts.sidecars import responder
 from tests.support.processes.servers import WAIT_TIMEOUT, free_port
 
 HOST = "shop.example.com"
+ROBOTS = "User-agent: *\nDisallow: /private\n"
 
 
 def answering(status):
@@ -58,6 +58,24 @@ def allowing(*hosts, status=200):
     return page
 
 
+def linking(*paths, page=None, robots=None):
+    """Return a site whose home page links to `paths`, which `page` answers."""
+
+    async def site(request):
+        if request.path == "/":
+            html = "".join(f'<a href="{path}">link</a>' for path in paths)
+            return web.Response(text=html, content_type="text/html")
+        if request.path == "/robots.txt":
+            return web.Response(status=200 if robots else 404, text=robots)
+        return await (page or answering(200 if request.path in paths else 404))(request)
+
+    return site
+
+
+async def to_itself(request):
+    return web.Response(status=301, headers={"Location": f"https://{request.host}{request.path}"})
+
+
 def pool_of(provider, http2=False):
     return AppPool(provider.address.host, provider.address.port, provider=provider, http2=http2)
 
@@ -65,9 +83,8 @@ def pool_of(provider, http2=False):
 class Host:
     """A sidecar with an old version. `seen` lists the requests of the latest version."""
 
-    def __init__(self, stack, monkeypatch):
+    def __init__(self, stack):
         self._stack = stack
-        self._monkeypatch = monkeypatch
         self.seen = []
         self.said = []
 
@@ -106,16 +123,10 @@ class Host:
             await response.read()
             return response.status
 
-    async def deploy(self, page, visit=None, *, check=None, timeout=WAIT_TIMEOUT, **options):
-        """Return why the version is rejected, or "". `visit` runs while reads are copied."""
-
-        async def wait_for_visitors(event, seconds):
-            if visit is not None:
-                await visit()
-
-        self._monkeypatch.setattr(comparison, "wait_at_most", wait_for_visitors)
+    async def deploy(self, page, *, check=None, timeout=WAIT_TIMEOUT, is_public=True, **options):
+        """Return why the version is rejected, or ""."""
         new = pool_of(await self.version(page, check))
-        checks = Checks(url=f"https://{HOST}", timeout=timeout, **options)
+        checks = Checks(url=f"https://{HOST}", timeout=timeout, is_public=is_public, **options)
         try:
             await verify(self.pool, new, checks, self.said.append)
         except BrokenVersion as error:
@@ -124,9 +135,9 @@ class Host:
 
 
 @pytest.fixture
-async def host(monkeypatch):
+async def host():
     async with AsyncExitStack() as stack:
-        yield Host(stack, monkeypatch)
+        yield Host(stack)
 
 
 @pytest.mark.parametrize("check", [None, "/healthz"])
@@ -140,11 +151,11 @@ async def test_an_idle_app_accepts_only_a_version_that_answers(host, status, che
 
 
 async def test_a_version_that_hangs_is_rejected_and_delays_no_visitor(host):
-    async def visit():
-        assert await host.visit("/cart") == 200
-
     await host.serve(answering(200))
-    assert "no response within 3 s" in await host.deploy(hang, visit, timeout=0)
+    deploy = asyncio.create_task(host.deploy(hang, timeout=0))
+    assert await host.visit("/cart") == 200
+    assert not deploy.done()
+    assert "no response within 3 s" in await deploy
 
 
 @pytest.mark.parametrize("status", [200, 404])
@@ -174,70 +185,78 @@ async def test_a_redirect_from_the_home_page_is_followed(host):
     assert await host.deploy(with_login(200)) == ""
 
 
-@pytest.mark.parametrize("status", [400, 500])
-async def test_visitors_see_nothing_of_a_rejected_version(host, status):
-    async def only_home_works(request):
-        return web.Response(status=200 if request.path == "/" else status)
-
-    async def visit():
-        assert {await host.visit("/cart?token=secret") for _ in range(15)} == {200}
+async def test_a_redirect_loop_is_rejected_unless_the_old_version_loops_too(host):
+    async def to_ever_longer_urls(request):
+        return web.Response(status=302, headers={"Location": f"/login?next={request.path_qs}"})
 
     await host.serve(answering(200))
-    failure = await host.deploy(only_home_works, visit)
-    assert f"/cart got status {status} from the new version, and status 200 from the old" in failure
-    assert host.seen.count("GET /cart") <= comparison.MAX_PAGES
+    for page in (to_itself, to_ever_longer_urls, linking("/cart", page=to_itself)):
+        assert "got a redirect loop from the new version" in await host.deploy(page)
+    await host.serve(to_itself)
+    assert await host.deploy(to_itself) == ""
 
 
-async def test_only_reads_that_the_old_version_has_served_are_copied(host):
+async def test_a_redirect_that_sets_a_cookie_is_no_loop(host):
     async def page(request):
-        if request.path == "/socket":
-            socket = web.WebSocketResponse()
-            await socket.prepare(request)
-            await socket.close()
-            return socket
-        return web.Response(status={"/callback": 302, "/feed": 503}.get(request.path, 200))
+        response = web.Response() if "seen" in request.cookies else await to_itself(request)
+        response.set_cookie("seen", "1")
+        return response
 
-    async def visit():
-        assert await host.visit("/order", "POST") == 200
-        assert await host.visit("/search", data=b"query") == 200
-        assert await host.visit("/callback") == 302
-        assert await host.visit("/feed") == 503
-        assert await host.visit("/healthz") == 200
-        await (await host.session.ws_connect("/socket")).close()
-        assert await host.visit("/cart") == 200
-
-    await host.serve(page)
-    assert await host.deploy(page, visit, check="/healthz") == ""
-    assert sorted(host.seen) == ["GET /", "GET /cart"]
+    await host.serve(answering(200))
+    assert await host.deploy(page) == ""
+    assert host.seen == ["GET /", "GET /"]
 
 
-async def test_renamed_assets_used_links_and_departed_visitors_are_no_failures(host):
-    unused_links = {"/confirm"}
-    has_begun = asyncio.Event()
-
-    def with_asset(asset):
-        async def page(request):
-            if request.path == "/report":
-                has_begun.set()
-                await hang(request)
-            exists = request.path in ("/", asset, *unused_links)
-            unused_links.discard(request.path)
-            return web.Response(status=200 if exists else 404)
-
-        return page
-
-    async def visit():
-        for path in ("/confirm", *["/app.3f9a1c.js"] * 8):
-            assert await host.visit(path) == 200
-        report = asyncio.create_task(host.visit("/report"))
-        await has_begun.wait()
-        report.cancel()
-
-    await host.serve(with_asset("/app.3f9a1c.js"))
-    assert await host.deploy(with_asset("/app.77b2e0.js"), visit) == ""
+@pytest.mark.parametrize("status", [400, 500])
+async def test_a_version_whose_linked_pages_fail_is_rejected(host, status):
+    await host.serve(linking("/cart"))
+    failure = await host.deploy(linking("/cart", page=answering(status)))
+    assert f"/cart got status {status} from the new version, and status 200 from the old" in failure
 
 
-async def test_a_cold_version_may_be_too_busy_for_its_health_check(host, monkeypatch):
+async def test_a_version_may_lack_the_old_versions_pages(host):
+    await host.serve(linking("/inbox", "/alerts"))
+    assert await host.visit("/alerts") == 200
+    assert await host.deploy(linking("/about")) == ""
+
+
+async def test_only_harmless_links_of_a_public_app_are_followed(host):
+    site = linking("/logout", "/notes/7/delete", "/private", "/about", robots=ROBOTS)
+    await host.serve(site)
+    assert await host.deploy(site) == ""
+    assert host.seen == ["GET /", "GET /robots.txt", "GET /about"]
+    assert await host.deploy(site, is_public=False) == ""
+    assert host.seen == ["GET /"]
+
+
+async def test_each_visitors_request_arrives_once_through_good_and_rejected_deploys(host):
+    sent, arrived = [], []
+
+    def logging_to_list(page):
+        async def logged(request):
+            if request.query or request.cookies:
+                arrived.append(request.path_qs)
+            return await page(request)
+
+        return logged
+
+    async def visit_repeatedly():
+        while not is_over.is_set():
+            sent.append(f"/paid?order={len(sent)}")
+            assert await host.visit(sent[-1], headers={"Cookie": "session=1"}) == 200
+
+    good, is_over = linking("/paid"), asyncio.Event()
+    await host.serve(logging_to_list(good))
+    visiting = asyncio.create_task(visit_repeatedly())
+    for broken in (crash, to_itself, answering(400), answering(500)) * 5:
+        assert await host.deploy(logging_to_list(good)) == ""
+        assert await host.deploy(logging_to_list(broken)) != ""
+    is_over.set()
+    await visiting
+    assert arrived == sent != []
+
+
+async def test_a_cold_version_may_be_too_busy_for_its_health_check(host):
     """The health check shares the only worker with a first page that outlasts its timeout."""
     worker = asyncio.Lock()
 
@@ -247,7 +266,6 @@ async def test_a_cold_version_may_be_too_busy_for_its_health_check(host, monkeyp
                 await asyncio.sleep(1.5)
         return web.Response()
 
-    monkeypatch.setattr(comparison, "COPY_SECONDS", 0)
     await host.serve(answering(200))
     provider = await host.version(cold, "/ready")
     provider.check_timeout = 1

@@ -177,6 +177,14 @@ def fail(connection: Connection, _: Request) -> None:
     connection.reply(b"", "500 Broken")
 
 
+def loop(connection: Connection, _: Request) -> None:
+    connection.send(b"HTTP/1.1 301 Moved\r\nLocation: /\r\nContent-Length: 0\r\n\r\n")
+
+
+def fail_links(connection: Connection, request: Request) -> None:
+    connection.reply(b"<a href=/cart>", "200 OK" if request.raw_target == b"/" else "500 Broken")
+
+
 def drop(connection: Connection, _: Request) -> None:
     raise EOFError
 
@@ -209,6 +217,8 @@ def test_a_broken_version_changes_nothing(site: Site, capsys: pytest.CaptureFixt
         (f"http://127.0.0.1:{free_port()}",): "cannot connect",
         (site.version("all", page=fail, check=fail).address,): "fails its health check",
         (site.version("pages", page=fail).address, "--weight", "7"): "got status 500",
+        (site.version("loops", page=loop).address,): "got a redirect loop",
+        (site.version("links", page=fail_links).address,): "/cart got status 500",
         (site.version("drops", page=drop).address, "--host-header", "a"): "a closed connection",
     }
     for arguments, reason in cases.items():
