@@ -52,7 +52,8 @@ class StreamingApp:
             connection.send(b"HTTP/1.1 200 OK\r\nConnection: close\r\n\r\na")
             self.finish.wait(4 * WAIT_TIMEOUT)
             return
-        connection.send(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n1\r\na\r\n")
+        connection.send(b"HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\n")
+        connection.send(b"Transfer-Encoding: chunked\r\n\r\n1\r\na\r\n")
         self.finish.wait(4 * WAIT_TIMEOUT)
         connection.send(b"1\r\nz\r\n0\r\n\r\n")
 
@@ -158,7 +159,8 @@ def test_a_replaced_host_finishes_its_streams(gateway: Gateway) -> None:
 
 
 @pytest.mark.parametrize("workers", [1, 2])
-def test_a_stopping_gateway_ends_its_streams(cluster: Cluster, workers: int) -> None:
+def test_a_stopping_gateway_ends_its_streams(workers: int) -> None:
+    cluster = Cluster()  # without another gateway, downloads are cut too
     processes = {"shutdown_delay": 0, "drain_timeout": 1.0, "workers": workers}
     gateway = cluster.gateway({"processes": processes})
     app_id = cluster.new_app()
@@ -171,7 +173,7 @@ def test_a_stopping_gateway_ends_its_streams(cluster: Cluster, workers: int) -> 
             gateway.signal(signal.SIGTERM)
             assert exit_code(gateway) == 0
     finally:
-        gateway.stop()
+        cluster.stop()
 
 
 def test_a_replaced_gateway_keeps_its_streams_until_it_is_stopped() -> None:

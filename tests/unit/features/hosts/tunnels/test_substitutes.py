@@ -9,8 +9,11 @@ from smartgw.features.apps.parsed import parse_rules
 from smartgw.features.hosts.tunnels.substitutes import has_substitute
 
 BETA = {
-    "upstreams": {"beta": {"version": "2.*"}},
-    "routes": [{"match": {"prefix": "/beta"}, "to": "beta"}, {"to": "hosts"}],
+    "upstreams": {"beta": {"hosts": {"version": "2.*"}}},
+    "routes": [
+        {"name": "beta", "match": [{"prefix": "/beta"}], "to": "beta"},
+        {"name": "rest", "to": "hosts"},
+    ],
 }
 
 
