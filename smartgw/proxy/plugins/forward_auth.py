@@ -32,7 +32,7 @@ from smartgw.routing.rules.paths import may_have_dots
 from smartgw.routing.rules.plugin_entry import Admits
 from smartgw.routing.rules.routed import PluginAnswer, Routed
 from smartgw.transport.exchange import Exchange
-from smartgw.transport.headers import PROXY_CREDENTIAL, VIA
+from smartgw.transport.headers import PROXY_CREDENTIAL, VIA, first_value
 from smartgw_hosts.http.syntax import normalize_header_name
 from smartgw_hosts.protocol.addresses import HttpUrl, split_url
 
@@ -174,7 +174,7 @@ class ForwardAuthPlugin(Plugin):
         named_lines = [
             (normalize_header_name(line[: line.index(b":")]), line) for line in result.lines
         ]
-        if result.status == 401 and self._sign_in is not None:
+        if result.status == 401 and self._sign_in is not None and _may_show_page(exchange):
             cookies = [line for name, line in named_lines if name == b"set-cookie"]
             location = b"Location: " + self._sign_in.location(exchange, routed)
             return PluginAnswer(302, (location, *cookies), b"")
@@ -198,6 +198,19 @@ class ForwardAuthPlugin(Plugin):
             request.captured = request.captured.copy()
             del request.captured[PROXY_CREDENTIAL]
         return None
+
+
+def _may_show_page(exchange: Exchange) -> bool:
+    """Return False if a browser says that nobody would see a login page in response.
+
+    Each redirect starts a sign-in and may add a cookie, so a page that polls would soon have too
+    many. Service workers pass navigations on as "same-origin".
+    """
+    lines = exchange.request.lines
+    mode = first_value(lines, b"sec-fetch-mode")
+    if mode == b"same-origin":
+        return b"text/html" in (first_value(lines, b"accept") or b"")
+    return exchange.upgrade != b"websocket" and mode in (None, b"navigate")
 
 
 def _original_lines(exchange: Exchange, routed: Routed) -> list[bytes]:

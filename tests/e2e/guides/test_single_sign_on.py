@@ -118,6 +118,7 @@ def test_forward_authentication_with_oauth2_proxy(operator: Operator) -> None:
             f" --client-id smartgw --client-secret '{CLIENT_SECRET}' --email-domain example.com"
             # The request for a favicon starts a second sign-in, which needs its own cookie.
             f" --cookie-secret {secrets.token_hex(16)} --cookie-csrf-per-request"
+            " --cookie-csrf-per-request-limit=5"
         ).wait_for("Cookie settings")
         rules = Guide("features/examples.md").file("wiki.toml")
         operator.save("gw-1", "wiki.toml", rules.replace("10.0.0.7", address))

@@ -212,3 +212,28 @@ async def test_a_service_can_have_any_cluster_ip(
     refusal = pytest.raises(AddressRefused, match=r"host_networks|plain HTTP")
     with nullcontext() if is_allowed else refusal:
         assert dialer.allowed(url, [ip], networks, allow_cluster_ips=True) == [ip]
+
+
+@pytest.mark.parametrize(
+    ("request_line", "headers", "status"),
+    [
+        ("GET /", {}, 302),
+        ("GET /", {"Sec-Fetch-Mode": "navigate"}, 302),
+        ("POST /", {"Sec-Fetch-Mode": "navigate"}, 302),
+        ("GET /", {"Sec-Fetch-Mode": "same-origin", "Accept": "text/html"}, 302),
+        ("GET /", {"Sec-Fetch-Mode": "same-origin", "Accept": "*/*"}, 401),
+        ("GET /", {"Sec-Fetch-Mode": "cors", "Accept": "text/html"}, 401),
+        ("POST /", {"Sec-Fetch-Mode": "cors"}, 401),
+        ("GET /logo.png", {"Sec-Fetch-Mode": "no-cors"}, 401),
+    ],
+)
+async def test_only_a_page_is_sent_to_sign_in(
+    request_line: str, headers: dict[str, str], status: int
+) -> None:
+    async with running(b"HTTP/1.1 401 Unauthorized\r\nContent-Length: 0\r\n\r\n") as site:
+        settings = {"url": f"http://127.0.0.1:{site.port}/", "sign_in": "/oauth2/start"}
+        site.gateway.put_app("shop", rules={"plugins": [{"forward_auth": settings}]})
+        exchange = site.gateway.exchange("shop", headers, request=request_line)
+        site.gateway.proxy.accept(exchange)
+        await until(lambda: exchange.ended)
+        assert exchange.status == status
