@@ -11,14 +11,13 @@ from smartgw.base.header_names import LINE_NAMES
 from smartgw.base.hostnames import is_localhost
 from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.features.sign_in.data import browser
-from smartgw.features.sign_in.data.service_worker import replacement_worker
+from smartgw.features.sign_in.data.service_worker import REPLACEMENT_WORKER
 from smartgw.features.sign_in.data.sessions import (
     Redirect,
     Session,
     Sessions,
     cookie_name_of,
     is_https,
-    is_resending,
     origin_of,
     quote_target,
 )
@@ -236,7 +235,7 @@ class GateVisit:
 
     def _replace_worker(self) -> PluginAnswer:
         self._replaces_worker = True
-        return replacement_worker(is_resending=is_resending(self._cookies))
+        return REPLACEMENT_WORKER
 
     def _admit(self, exchange: Exchange, routed: Routed, session: Session) -> Outcome:
         if _is_forged(exchange):

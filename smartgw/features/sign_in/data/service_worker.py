@@ -24,26 +24,22 @@ async function takeOver() {
   skipWaiting();
 }
 """
-# A tab that navigated straight to its own URL would only scroll, if that has a fragment.
-_RELOAD: Final = f"""addEventListener("activate", (event) => event.waitUntil(reload()));
-async function reload() {{
+# A sign-in is stuck if the app's worker has answered the callback from its cache. Any other tab may
+# hold unsaved work. A tab that navigated straight to its own URL would only scroll, if that has a
+# fragment.
+_FINISH_SIGN_IN: Final = f"""addEventListener("activate", (event) => event.waitUntil(finish()));
+async function finish() {{
   for (const tab of await clients.matchAll({{ type: "window" }})) {{
     const {{ pathname, search, hash }} = new URL(tab.url);
-    if (tab.visibilityState !== "visible" || !pathname.startsWith(PREFIX)) continue;
+    if (tab.visibilityState !== "visible" || pathname !== "{CALLBACK_PATH}") continue;
     tab.navigate("{OPEN_PATH}?" + pathname + search + hash).catch(() => {{}});
   }}
 }}
 """
 
-
-def replacement_worker(*, is_resending: bool) -> PluginAnswer:
-    """Return the script, which sends the cached page on the screen to sign in.
-
-    Args:
-        is_resending: A tab has a form that is waiting to be sent again, and a reload would discard
-            it. Only a callback that the app's worker has answered is reloaded then.
-    """
-    prefix = CALLBACK_PATH if is_resending else "/"
-    script = f'const PREFIX = "{prefix}";\n{_TAKE_OVER}{_RELOAD}'
-    cause = "the visitor is not signed in, so sign_in replaced the app's service worker"
-    return PluginAnswer(200, _LINES, script.encode(), cause)
+REPLACEMENT_WORKER: Final = PluginAnswer(
+    200,
+    _LINES,
+    (_TAKE_OVER + _FINISH_SIGN_IN).encode(),
+    "the visitor is not signed in, so sign_in replaced the app's service worker",
+)

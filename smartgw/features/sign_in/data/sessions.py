@@ -37,7 +37,6 @@ _MAX_TARGET_BYTES: Final = 2_500
 _MAX_FORM_TARGET_BYTES: Final = 1_000
 _MAX_HINTS: Final = 200
 _MAX_REALMS: Final = 20
-_RESENDING_SUFFIX: Final = f".{encode64(SIGNED_IN_PATH.encode())}"
 
 Redirect = tuple[str, list[str]]
 """A location and Set-Cookie values."""
@@ -368,11 +367,6 @@ def origin_of(exchange: Exchange) -> str:
 def is_https(exchange: Exchange) -> bool:
     """Return whether the client used HTTPS, even if it came through a trusted proxy."""
     return exchange.downstream.client_address.caller_scheme(exchange.request) == b"https"
-
-
-def is_resending(cookies: Mapping[str, str]) -> bool:
-    """Return whether the browser was recently asked to sign in and send a form again."""
-    return any(value.endswith(_RESENDING_SUFFIX) for value in cookies.values())
 
 
 def quote_target(target: bytes) -> str:

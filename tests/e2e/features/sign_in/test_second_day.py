@@ -178,6 +178,17 @@ async def wait_for_the_apps_worker(tab: Dashboard, url: str) -> None:
                 return
 
 
+async def reopen_signed_out(tab: Dashboard, url: str, expected: str) -> None:
+    """Open a cached page, and reload it once the gateway has replaced the app's worker."""
+    watch = "navigator.serviceWorker.oncontrollerchange = () => (window.isReplaced = true)"
+    await tab.page.command("Page.enable")
+    await tab.page.command("Page.addScriptToEvaluateOnNewDocument", source=watch)
+    await visit(tab, url, "data 401")
+    await tab.page.wait_for("window.isReplaced")
+    await tab.page.command("Page.reload")
+    await tab.wait_text(expected)
+
+
 async def check_installable_app(site: PrivateSite, tab: Dashboard, files: dict[str, str]) -> None:
     url = site.app(site.policy(), serve_files(files))
     await visit(tab, url, FORM_TEXT)
@@ -191,12 +202,12 @@ async def check_installable_app(site: PrivateSite, tab: Dashboard, files: dict[s
     await visit(tab, f"{API}/sign-out", "Sign out?")
     await tab.click("Sign out")
     await tab.wait_text("You are signed out")
-    await visit(tab, url, FORM_TEXT)
+    await reopen_signed_out(tab, url, FORM_TEXT)
     await enter_password(tab, "data 200")
     await wait_for_the_apps_worker(tab, url)
 
     site.advance(31 * DAY)
-    await visit(tab, f"{url}#/notes/7", FORM_TEXT)
+    await reopen_signed_out(tab, f"{url}#/notes/7", FORM_TEXT)
     await enter_password(tab, "data 200")
     assert await tab.page.evaluate("location.href") == f"{url}#/notes/7"
     kept = "caches.has('notes').then((has) => has && localStorage.draft)"
@@ -205,6 +216,27 @@ async def check_installable_app(site: PrivateSite, tab: Dashboard, files: dict[s
 
 async def test_a_service_worker_blocks_nothing(site: PrivateSite, tab: Dashboard) -> None:
     await check_installable_app(site, tab, INSTALLABLE)
+
+
+async def test_a_check_for_updates_keeps_unsaved_text(site: PrivateSite, tab: Dashboard) -> None:
+    url = site.app(site.policy(), serve_files(INSTALLABLE))
+    await visit(tab, url, FORM_TEXT)
+    await enter_password(tab, "data 200")
+    await open_from_cache(tab, url)
+    await visit(tab, url, "data 200")
+    await tab.page.evaluate("document.forms[0].note.value = 'an hour of work'")
+    site.advance(31 * DAY)
+    # A worker is activated only after the navigations that it starts.
+    replaced = """navigator.serviceWorker.ready.then((it) => it.update()).then((it) => {
+      const worker = it.installing ?? it.waiting ?? it.active;
+      return new Promise((done) => {
+        worker.onstatechange = () => worker.state === "activated" && done(true);
+        worker.onstatechange();
+      });
+    })"""
+    assert await tab.page.evaluate(replaced)
+    assert await tab.page.evaluate("fetch('/data').then((response) => response.status)") == 401
+    assert await tab.page.evaluate("document.forms[0].note.value") == "an hour of work"
 
 
 async def test_a_check_in_the_background_keeps_the_worker(
@@ -238,18 +270,19 @@ async def test_a_service_worker_does_not_block_the_provider(
     url = site.app("sso", serve_files(INSTALLABLE))
 
     async def sign_in() -> dict[str, str]:
-        await visit(tab, url, "")
         await tab.page.wait_for(f"location.href.startsWith('{provider.issuer}')")
         query = dict(parse_qsl(urlsplit(await tab.page.evaluate("location.href")).query))
         provider.approve(email="ann@work.example", email_verified=True, nonce=query["nonce"])
         await visit(tab, f"{API}/?code=abc&state={query['state']}", "data 200")
         return query
 
+    await visit(tab, url, "")
     await sign_in()
     await open_from_cache(tab, url)
     await visit(tab, f"{API}/sign-out", "Sign out?")
     await tab.click("Sign out")
     await tab.wait_text("You are signed out")
+    await reopen_signed_out(tab, url, "")
     assert (await sign_in())["prompt"] == "login"
 
 
