@@ -22,7 +22,7 @@ import re
 import secrets
 import ssl
 import time
-from collections import Counter, deque
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
@@ -114,7 +114,6 @@ class Operator:
 CODE_SECONDS: Final = 120.0
 TOKEN_SECONDS: Final = 12 * 3600.0
 MAX_CODES: Final = 64
-_MAX_ENDED_HERE: Final = 1_000
 READ_ONLY_ISSUER: Final = "dashboard"
 """The issuer name of read-only dashboard sessions."""
 _CONTEXT: Final = b"smartgw/dashboard/v1"
@@ -149,7 +148,6 @@ class DashboardSignIn:
         self._key = blake2b(secret, digest_size=32).digest()
         self._codes: dict[str, tuple[float, Caller | None]] = {}
         self.sign_out_checks: list[Callable[[LinkSession], bool]] = []
-        self._ended_here: deque[LinkSession] = deque(maxlen=_MAX_ENDED_HERE)
 
     def code(self, now: float, creator: Caller | None = None) -> str:
         """Return a new sign-in code, evicting the oldest code if there are too many.
@@ -195,12 +193,8 @@ class DashboardSignIn:
         match = _DASHBOARD_TOKEN.fullmatch(header)
         return None if match is None else _link_session(match)
 
-    def end_here(self, session: LinkSession) -> None:
-        """End a session in this process, for when the shared state cannot be changed."""
-        self._ended_here.append(session)
-
     def _has_ended(self, session: LinkSession) -> bool:
-        return session in self._ended_here or any(check(session) for check in self.sign_out_checks)
+        return any(check(session) for check in self.sign_out_checks)
 
     def _proof(self, text: str) -> str:
         return hmac.new(self._key, text.encode(), "sha256").hexdigest()

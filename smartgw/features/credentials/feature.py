@@ -24,6 +24,7 @@ from smartgw.features.credentials.tokens.kinds import (
     check_author_token,
 )
 from smartgw.features.credentials.tokens.oidc import OidcProvider
+from smartgw.features.credentials.tokens.pending_sign_outs import EndLinkSession, PendingSignOuts
 from smartgw.features.credentials.tokens.records import (
     API_TOKENS,
     ApiToken,
@@ -32,7 +33,7 @@ from smartgw.features.credentials.tokens.records import (
     verify_api_token,
 )
 from smartgw.features.credentials.tokens.sessions import grant_ids
-from smartgw.features.credentials.tokens.sessions_api import EndLinkSession, SessionsApi
+from smartgw.features.credentials.tokens.sessions_api import SessionsApi
 from smartgw.features.distribution.feature import DistributionFeature
 from smartgw.features.hosts.feature import HostsFeature
 from smartgw.features.hosts.tunnels.feature import TunnelsFeature
@@ -90,7 +91,8 @@ class CredentialsFeature(Feature):
         self._published: dict[str, tuple[str, ...]] = {}
         """The digests that the data planes have, by record key."""
         self._end_app_sessions = end_app_sessions
-        self._end_link_session = end_link_session
+        self._sign_outs = PendingSignOuts(context, end_link_session)
+        self._sign_out_retry: asyncio.Task[None] | None = None
         self._expiring: dict[str, ApiToken] = {}
         """The service tokens that were about to expire when they were last read, by key."""
         self._tokens_read_at = 0.0
@@ -98,7 +100,7 @@ class CredentialsFeature(Feature):
         self._next_use_check = 0.0
 
     def routes(self) -> Iterable[BoundOperation]:
-        sessions = SessionsApi(self.context, lambda: self.provider, self._end_link_session)
+        sessions = SessionsApi(self.context, lambda: self.provider, self._sign_outs)
         return (
             *KeysApi(self.context).routes(),
             *BudgetGroupsApi(self.context).routes(),
@@ -112,6 +114,10 @@ class CredentialsFeature(Feature):
         self.configure()
         context = self.context
         context.data_plane.handlers.subscribe(API_KEY_USED, context.credential_use.note)
+        await self._sign_outs.load()
+        context.credentials.page.sign_out_checks.append(
+            lambda session: self._sign_outs.has_ended(session.id)
+        )
 
     async def start(self) -> None:
         # These must precede all checks that other features have added in `load`.
@@ -120,9 +126,11 @@ class CredentialsFeature(Feature):
             self.context.store.checks.append(check_budget_groups)
 
     async def stop(self) -> None:
-        await cancel_and_wait(self._use_check)
+        await cancel_and_wait(self._use_check, self._sign_out_retry)
 
     async def check(self, now: float) -> Sequence[Finding]:
+        if self._sign_outs and (self._sign_out_retry is None or self._sign_out_retry.done()):
+            self._sign_out_retry = asyncio.create_task(self._sign_outs.retry(), name="sign-outs")
         uses = self.context.credential_use
         wall_time = time.time()
         if abs(wall_time - self._tokens_read_at) >= _EXPIRY_SCAN_SECONDS:
@@ -178,5 +186,7 @@ class CredentialsFeature(Feature):
             return CredentialRefusal.UNKNOWN_KEY
         verdict = verify_api_token(state, token, self._grant_ids, time.time())
         if isinstance(verdict, Caller):
+            if self._sign_outs.has_ended(verdict.session_id):
+                return CredentialRefusal.UNKNOWN_KEY
             self.context.credential_use.note(verdict.tokens[0])
         return verdict

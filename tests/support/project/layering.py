@@ -49,7 +49,8 @@ DOES_IO = _patterns("""
     smartgw.features.credentials: host_revocation join_tokens
     smartgw.features.credentials.keys: budget_groups_api
     smartgw.features.credentials.remote: authentication client
-    smartgw.features.credentials.tokens: delegation expiry kinds oidc records sessions sessions_api
+    smartgw.features.credentials.tokens: delegation expiry kinds oidc pending_sign_outs records
+        sessions sessions_api
     smartgw.features.dashboard: pages
     smartgw.features.distribution: downloads
     smartgw.features.dns: catalog failover pool_file shadows store

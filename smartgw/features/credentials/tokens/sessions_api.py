@@ -15,7 +15,7 @@ from smartgw.base.clock import SECOND
 from smartgw.base.hostnames import canonical_origin
 from smartgw.control.api.access import SIGN_OUT_PATH
 from smartgw.control.api.anonymous import wait_outside_allowance
-from smartgw.control.api.authentication import SESSION_ISSUER, LinkSession
+from smartgw.control.api.authentication import SESSION_ISSUER, TOKEN_SECONDS
 from smartgw.control.api.models import Model, Time
 from smartgw.control.api.operations import (
     Access,
@@ -38,8 +38,10 @@ from smartgw.control.api.responses import (
 )
 from smartgw.control.context import Context
 from smartgw.features.credentials.tokens.oidc import InvalidSignIn, OidcProvider, ProviderError
-from smartgw.features.credentials.tokens.records import ApiToken, TokenRole, token_key, tokens_in
+from smartgw.features.credentials.tokens.pending_sign_outs import EndedSession, PendingSignOuts
+from smartgw.features.credentials.tokens.records import ApiToken, TokenRole, tokens_in
 from smartgw.features.credentials.tokens.sessions import (
+    SESSION_SECONDS,
     Claims,
     find_grant,
     new_session,
@@ -48,9 +50,7 @@ from smartgw.features.credentials.tokens.sessions import (
 )
 from smartgw.proxy.limits.span import Span
 from smartgw.proxy.limits.table import WindowTable
-from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.interface import (
-    ChangePlan,
     ChangeRefused,
     Conflict,
     StateStore,
@@ -68,7 +68,6 @@ _OIDC_PATH: Final = "/api/v3/sign-in/oidc"
 _NOT_OFFERED: Final = ResponseSpec(404, "This address offers no single sign-on.")
 _PROVIDER_FAILED: Final = ResponseSpec(502, "The identity provider is unavailable.")
 
-EndLinkSession = Callable[[ConfigState, LinkSession], StateChange]
 """Plans to end the session of a sign-in link."""
 
 _log = logging.getLogger(__name__)
@@ -161,9 +160,9 @@ class SessionsApi(Endpoints, tag="tokens"):
         self,
         context: Context,
         provider: Callable[[], OidcProvider | None],
-        end_link_session: EndLinkSession,
+        sign_outs: PendingSignOuts,
     ) -> None:
-        self._end_link_session = end_link_session
+        self._sign_outs = sign_outs
         self._context = context
         self._provider = provider
         self._limiter = AttemptLimiter()
@@ -269,25 +268,22 @@ class SessionsApi(Endpoints, tag="tokens"):
         other credential stays valid.
         """
         caller = call.service
-        links = self._context.credentials.page
-        if (link := links.session(call.request.headers.get("Authorization", ""))) is not None:
-            links.end_here(link)
-            if self._context.store is not None:
-                await self._end_everywhere(lambda state: self._end_link_session(state, link))
+        link = self._context.credentials.page.session(call.request.headers.get("Authorization", ""))
+        if link is not None:
+            await self._end(EndedSession(link.id, link.started + TOKEN_SECONDS, link.started))
             details = {"id": link.id, "issuer": caller.issuer}
             self._audit(call, "session.end", caller.subject, details)
         elif caller.issuer == SESSION_ISSUER:
-            key = token_key(TokenRole.SESSION.full_name(caller.session_id))
-            with self._writing() as store:
-                await store.delete(key)
-            await self._wait_for_gateways(store.state.generation)
+            await self._end(EndedSession(caller.session_id, time.time() + SESSION_SECONDS))
             self._audit(call, "session.end", caller.subject, {"id": caller.session_id})
         return Reply(None, 204)
 
-    async def _end_everywhere(self, plan: ChangePlan) -> None:
-        with self._writing() as store:
-            committed = await store.commit(plan)
-        await self._wait_for_gateways(committed.generation)
+    async def _end(self, session: EndedSession) -> None:
+        await self._sign_outs.add(session)
+        if self._context.store is not None:
+            with self._writing() as store:
+                generation = await self._sign_outs.store(store, session)
+            await self._wait_for_gateways(generation)
 
     async def _wait_for_gateways(self, generation: int) -> None:
         await self._context.acks.wait(generation, _REPLICATION_SECONDS, tenants=(None,))

@@ -9,6 +9,7 @@ import socket
 from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 from urllib.parse import quote_plus
 
@@ -276,3 +277,34 @@ def test_sessions_work_on_every_gateway_and_survive_a_restart(site: Site) -> Non
         wait_until(lambda: status() == 401)
     finally:
         other.stop()
+
+
+@pytest.mark.extended
+def test_a_sign_out_during_an_outage_survives_a_restart(tmp_path: Path) -> None:
+    port, https = https_settings(tmp_path, files=[write_certificate(tmp_path, "api", [HOSTNAME])])
+    with ScriptedProvider() as provider:
+        settings = {"hostnames": [HOSTNAME], **oidc_settings(provider.issuer, GRANTS), **https}
+        with run_platform(dashboard={"public": True}, **settings) as platform:
+            gateway, nats = platform.gateway, platform.cluster.nats
+            code = platform.call_ok("POST", "/dashboard/write", token=gateway.operator_token())
+            link = platform.call_ok("POST", "/dashboard/token", token=code["code"])["token"]
+            site = Site(platform, port, provider)
+            tokens = link, site.sign_in(groups=["ops"])
+            kept = site.sign_in(groups=["ops"])
+
+            def restart() -> list[int]:
+                gateway.terminate()
+                gateway.start()
+                wait_until(lambda: platform.call("GET", "whoami", token=kept).status == 200)
+                return [platform.call("GET", "whoami", token=each).status for each in tokens]
+
+            nats.kill()
+            for token in tokens:
+                assert platform.call("DELETE", "sessions/current", token=token).status == 503
+                assert platform.call("GET", "whoami", token=token).status == 401
+            gateway.terminate()
+            nats.start()
+            assert restart() == [401, 401]
+            (file,) = gateway.folder.rglob("sign-outs.json")
+            wait_until(lambda: file.read_text() == "[]")
+            assert restart() == [401, 401], "the shared state has them"

@@ -1,0 +1,121 @@
+"""Dashboard sign-outs that the shared state does not have yet.
+
+While it cannot be changed, this gateway refuses such a session, also after a restart, and keeps
+trying to end it everywhere.
+"""
+
+import asyncio
+import json
+import logging
+import time
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+from smartgw.control.api.authentication import LinkSession
+from smartgw.control.context import Context
+from smartgw.features.credentials.tokens.records import TokenRole, token_key
+from smartgw.state.config_state import ConfigState, StateChange
+from smartgw.state.interface import ChangeRefused, Conflict, StateStore, StateUnavailable
+from smartgw_hosts.files import write_atomic
+
+FILE_NAME: Final = "sign-outs.json"
+_MAX_SESSIONS: Final = 1_000
+
+EndLinkSession = Callable[[ConfigState, LinkSession], StateChange]
+
+_log = logging.getLogger(__name__)
+
+
+class EndedSession(NamedTuple):
+    """A session whose user has signed out. Times are Unix seconds.
+
+    Attributes:
+        link_started: When a sign-in link's session began. None for single sign-on.
+    """
+
+    id: str
+    expires: float
+    link_started: float | None = None
+
+
+class PendingSignOuts:
+    """Keeps sign-outs in `state.dir` until they are stored."""
+
+    def __init__(self, context: Context, end_link_session: EndLinkSession) -> None:
+        self._context = context
+        self._end_link_session = end_link_session
+        folder = context.settings.state.dir
+        self._file = None if folder is None else folder / FILE_NAME
+        self._file_lock = asyncio.Lock()
+        self._pending: dict[str, EndedSession] = {}
+        # The gateway applies a change a moment after it is stored.
+        self._stored: deque[str] = deque(maxlen=_MAX_SESSIONS)
+
+    def __len__(self) -> int:
+        return len(self._pending)
+
+    def has_ended(self, session_id: str) -> bool:
+        """Return whether a session's user has signed out at this gateway."""
+        return session_id in self._pending or session_id in self._stored
+
+    async def load(self) -> None:
+        """Read the sign-outs that an earlier process could not store."""
+        if self._file is None:
+            return
+        try:
+            rows = json.loads(await asyncio.to_thread(self._file.read_bytes))
+            for session_id, expires, started in rows:
+                link_started = None if started is None else float(started)
+                self._pending[session_id] = EndedSession(session_id, float(expires), link_started)
+        except FileNotFoundError:
+            pass
+        except (OSError, TypeError, ValueError) as error:
+            _log.warning("cannot read %s, so its sessions work again: %s", self._file, error)
+
+    async def add(self, session: EndedSession) -> None:
+        """End a session at this gateway."""
+        if len(self._pending) >= _MAX_SESSIONS:
+            del self._pending[next(iter(self._pending))]
+        self._pending[session.id] = session
+        await self._save()
+
+    async def store(self, store: StateStore, session: EndedSession) -> int:
+        """End a session everywhere, and return the generation of the state that has that.
+
+        Raises:
+            StateUnavailable, ChangeRefused, Conflict: The sign-out stays pending.
+        """
+        if session.link_started is None:
+            await store.delete(token_key(TokenRole.SESSION.full_name(session.id)))
+            generation = store.state.generation
+        else:
+            link = LinkSession(session.id, session.link_started)
+            committed = await store.commit(lambda state: self._end_link_session(state, link))
+            generation = committed.generation
+        self._stored.append(session.id)
+        self._pending.pop(session.id, None)
+        await self._save()
+        return generation
+
+    async def retry(self) -> None:
+        """Try to store the pending sign-outs."""
+        store = self._context.store
+        with suppress(StateUnavailable, ChangeRefused, Conflict):
+            for session in [*self._pending.values()]:
+                if session.expires <= time.time():
+                    self._pending.pop(session.id, None)
+                    await self._save()
+                elif store is not None and store.live:
+                    await self.store(store, session)
+
+    async def _save(self) -> None:
+        if self._file is None:
+            return
+        async with self._file_lock:
+            content = json.dumps([*self._pending.values()])
+            try:
+                await asyncio.to_thread(write_atomic, self._file, content)
+            except OSError as error:
+                _log.warning("cannot save the pending sign-outs to %s: %s", self._file, error)
