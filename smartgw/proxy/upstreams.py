@@ -69,7 +69,8 @@ def prepare(exchange: Exchange, routed: Routed) -> Reason | None:
             routed.fallbacks = [*upstreams_at(route.to, random.getrandbits(POINT_BITS))]
         else:
             caller, routed.caller = split_identity(exchange, vhost)
-            routed.fallbacks = [*upstreams_of(route.to, vhost.app_id, route.name, caller)]
+            split = route.follows or route.name
+            routed.fallbacks = [*upstreams_of(route.to, vhost.app_id, split, caller)]
         rules = vhost.config.rules
         if rules is not None and routed.target is not None:
             routed.target = rules.safe_rewrite(exchange.request.target, routed.target)
@@ -199,10 +200,11 @@ def resolve_upstream(
         deployed = snapshot.app(routed.deployed.app_id)
         return Reason.NO_UPSTREAM if deployed is None or skips_policy(vhost, deployed) else deployed
     rules, match = vhost.config.rules, routed.found
+    narrowed = None if rules is None or match is None else rules.narrowed.get(match.route.name)
+    if narrowed is not None and name in narrowed:
+        return vhost.for_upstream(narrowed[name])
     if name == HOSTS:
-        if rules is None or match is None or match.route.name not in rules.others:
-            return vhost
-        return vhost.for_upstream(rules.others[match.route.name])
+        return vhost
     upstream = None if rules is None else rules.upstreams.get(name)
     if upstream is None or isinstance(upstream, StatusUpstream):
         return Reason.UNRESOLVED_UPSTREAM
@@ -213,7 +215,10 @@ def resolve_upstream(
         return Reason.NOT_READY
     if other is None or other.tenant != vhost.tenant or other.config.catalog_only:
         return Reason.UNRESOLVED_UPSTREAM
-    return INACTIVE_REASONS.get(other.config.state, other)
+    subset = None if other.config.rules is None else other.config.rules.for_other_apps
+    return INACTIVE_REASONS.get(
+        other.config.state, other if subset is None else other.for_upstream(subset)
+    )
 
 
 def skips_policy(source: VirtualHost, target: VirtualHost) -> bool:

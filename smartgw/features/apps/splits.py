@@ -8,7 +8,7 @@ from smartgw.control.api.models import Model
 from smartgw.features.apps.route_analysis import RouteAdvice
 from smartgw.routing.rules.describe import upstream_text
 from smartgw.routing.rules.document import HOSTS, HostSubset, Route, Rules
-from smartgw.routing.rules.weights import remaining_hosts
+from smartgw.routing.rules.weights import narrowed_upstreams
 
 HealthyHosts = Collection[tuple[str, str]] | None
 """The version and region of an app's healthy hosts in all clusters, or None if they are unknown."""
@@ -71,7 +71,7 @@ def split_warnings(rules: Rules, hosts: HealthyHosts) -> Iterator[RouteAdvice]:
 
 def _split(rules: Rules, route: Route, hosts: HealthyHosts) -> RouteShares:
     upstreams = dict(rules.upstreams)
-    upstreams[HOSTS] = remaining_hosts(route.to, upstreams)
+    upstreams |= {HOSTS: HostSubset(), **narrowed_upstreams(route.to, upstreams)}
     targets = [upstreams.get(name) for name, _ in route.to]
     has_hosts = [_has_hosts(target, hosts) for target in targets]
     weights = [weight for _, weight in route.to]

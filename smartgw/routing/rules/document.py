@@ -95,6 +95,7 @@ class Route:
         strip_path: whether the matched segments are removed from the path.
         preserve_host: None uses the default for the upstream type.
         splits_requests: whether the weights apply to each request instead of each caller.
+        follows: the route whose split this one shares, or empty. See `effective_routes`.
     """
 
     name: str
@@ -105,6 +106,7 @@ class Route:
     preserve_host: bool | None = None
     plugins: tuple[PluginEntry, ...] = ()
     splits_requests: bool = False
+    follows: str = ""
 
 
 @dataclass(frozen=True)

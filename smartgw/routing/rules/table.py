@@ -10,7 +10,6 @@ from typing import Final
 
 from smartgw.base.errors import Reason
 from smartgw.routing.rules.document import (
-    HOSTS,
     AppUpstream,
     HostSubset,
     Route,
@@ -41,7 +40,7 @@ from smartgw.routing.rules.paths import (
     regex_input,
     segments_of,
 )
-from smartgw.routing.rules.weights import remaining_hosts
+from smartgw.routing.rules.weights import effective_routes, hosts_for_other_apps, narrowed_upstreams
 
 _ANY_HOST: Final = [b""]
 _NO_VARIABLES: Final[dict[str, bytes]] = {}
@@ -166,8 +165,9 @@ class RouteTable:
         apps: per route, the other apps that it leads to. Routes without any are left out.
         is_unprotected: `protection_of` has found that the rules turn nobody away.
         statuses: the status of each upstream that the gateway answers itself, or None if none is.
-        others: per route, the hosts that `HOSTS` selects after excluding the route's host subsets.
+        narrowed: per route, the upstreams that lose some of their hosts to its other upstreams.
             This keeps a new version from getting more than its share of callers.
+        for_other_apps: the hosts that get the requests of other apps' routes, or None for all.
         index: the rows indexed by path.
         restricts_methods: whether a request's method can decide if it is guarded or refused.
         sign_ins: the `sign_in` plugins of the app and all of its routes.
@@ -188,18 +188,22 @@ class RouteTable:
             for name, upstream in rules.upstreams
             if isinstance(upstream, StatusUpstream)
         } or None
-        self.others: dict[str, HostSubset] = {}
+        self.narrowed: dict[str, dict[str, HostSubset]] = {}
+        self.for_other_apps = hosts_for_other_apps(rules)
         self.is_unprotected = False
         self.apps: dict[str, list[str]] = {}
-        for route in rules.routes:
+        routes = effective_routes(rules)
+        by_targets: dict[tuple[tuple[str, int], ...], dict[str, HostSubset]] = {}
+        for route in routes:
             named = [self.upstreams.get(name) for name, _ in route.to]
             if apps := [each.app_id for each in named if isinstance(each, AppUpstream)]:
                 self.apps[route.name] = apps
-            remaining = remaining_hosts(route.to, self.upstreams)
-            if remaining.without and HOSTS in dict(route.to):
-                self.others[route.name] = remaining
+            if route.to not in by_targets:
+                by_targets[route.to] = narrowed_upstreams(route.to, self.upstreams)
+            if by_targets[route.to]:
+                self.narrowed[route.name] = by_targets[route.to]
         self._guards = {route.name: self._guards_of(route) for route in rules.routes}
-        self.rows = tuple(ranked_rows(rules.routes, self._guards))
+        self.rows = tuple(ranked_rows(routes, self._guards))
         # Precomputed results for routes without path variables.
         self._found = [
             FoundRoute(row.route, row.match, _NO_VARIABLES, len(row.match.path.segments))

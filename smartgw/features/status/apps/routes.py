@@ -19,7 +19,7 @@ from smartgw.routing.rules.document import (
 )
 from smartgw.routing.rules.paths import PathPattern
 from smartgw.routing.rules.plugin_entry import PluginEntry
-from smartgw.routing.rules.weights import remaining_hosts
+from smartgw.routing.rules.weights import effective_routes, narrowed_upstreams
 
 _ANY_REQUEST: Final = RouteMatch(PathPattern())
 _IMPLICIT_ROUTE: Final = Route("", (_ANY_REQUEST,))
@@ -80,7 +80,7 @@ def destinations(app: App, document: bytes | None) -> tuple[RouteOrModel, ...] |
         )
     # Thousands of routes usually share a few upstreams, so the first stands for the others.
     distinct: dict[object, RouteOrModel] = {}
-    for route in rules.routes or (_IMPLICIT_ROUTE,):
+    for route in effective_routes(rules) or (_IMPLICIT_ROUTE,):
         targets = tuple(_targets(app, rules, route))
         is_default = _ANY_REQUEST in route.matches
         label = route.name and f'route "{route.name}"'
@@ -100,7 +100,7 @@ def _targets(app: App, rules: Rules, route: Route) -> Iterator[Target]:
         yield answer
         return
     upstreams = dict(rules.upstreams)
-    upstreams[HOSTS] = remaining_hosts(route.to, upstreams)
+    upstreams |= {HOSTS: HostSubset(), **narrowed_upstreams(route.to, upstreams)}
     for upstream in (upstreams.get(name) for name, weight in route.to if weight):
         if isinstance(upstream, HostSubset):
             yield Hosts(app.app_id, upstream)
