@@ -160,6 +160,7 @@ class HostAgent:
         address: the URL at which gateways reach the app, such as `http://10.0.0.5:9000`.
         apps: the ids of the apps that the host serves.
         http2: whether the app speaks HTTP/2, which gRPC requires.
+        one_spelling: False if the host serves model calls both with and without `/v1`.
         boot_file: stores the last boot number, so that it increases even if the clock steps back.
         gateways: gateway URLs from which `guard` fetches the cluster list.
         gateway_tls: the TLS context for `https` gateway URLs.
@@ -190,6 +191,7 @@ class HostAgent:
         region: str = "",
         version: str = "",
         http2: bool = False,
+        one_spelling: bool = True,
         heartbeat: float = HEARTBEAT_INTERVAL,
         boot_file: Path | None = None,
         gateways: Sequence[str] = (),
@@ -225,6 +227,7 @@ class HostAgent:
             region=region,
             version=version,
             http2=http2,
+            one_spelling=one_spelling,
             release=own_release(),
         )
         self._encode(MessageKind.ANNOUNCE)  # fail early if the message cannot be encoded

@@ -82,7 +82,14 @@ class DestinationGuards:
             return None  # the first gateway has decided, and see `forwarded_refusal`
         clearance = clearance_of(routed)
         own = self._own_app(exchange)
-        state = destination.upstream, destination.app_id, destination.config, own.config
+        one_spelling = self._has_one_spelling(exchange, destination)
+        state = (
+            destination.upstream,
+            destination.app_id,
+            destination.config,
+            own.config,
+            one_spelling,
+        )
         if clearance.admitted == (*state, exchange.consumer):
             return None
         refusal = self._app_refusal(exchange, destination) or self._guard_refusal(
@@ -97,6 +104,30 @@ class DestinationGuards:
         is_anonymous = exchange.consumer is None and not exchange.private
         is_refused = is_anonymous and upstreams.restricts_callers(destination)
         return Reason.UNAUTHORIZED if is_refused else None
+
+    def relies_on_one_spelling(self, exchange: Exchange, destination: VirtualHost) -> bool:
+        """Return whether a request was spared the guards of a model call's other spelling.
+
+        This gateway knows only its own hosts, so a peer must check that its hosts agree.
+        """
+        if not self._has_one_spelling(exchange, destination):
+            return False
+        try:
+            with_both = self._pending(exchange, destination, any_spelling=True)
+            return len(with_both) > len(self._pending(exchange, destination))
+        except PageClosed:
+            return True
+
+    def _has_one_spelling(self, exchange: Exchange, destination: VirtualHost) -> bool:
+        """Return whether an app's hosts say that `/v1/models` and `/models` are two pages."""
+        known = clearance_of(cast("Routed", exchange.routed)).one_spelling
+        app = self._targets.table_of(exchange).app(destination.app_id) or destination
+        # A request that waits for a restarting host keeps the answer that it had.
+        if (spellings := app.spellings()) == 1:
+            known.add(app.app_id)
+        elif spellings:
+            known.discard(app.app_id)
+        return app.app_id in known
 
     def _app_refusal(self, exchange: Exchange, app: VirtualHost) -> CallerRefusal | None:
         """Apply the policy and the `callers` of another app."""
@@ -142,7 +173,12 @@ class DestinationGuards:
         return None
 
     def _pending(
-        self, exchange: Exchange, destination: VirtualHost, *, any_method: bool = False
+        self,
+        exchange: Exchange,
+        destination: VirtualHost,
+        *,
+        any_method: bool = False,
+        any_spelling: bool = False,
     ) -> list[DestinationGuard]:
         """Return the destination's guards that a request has not passed. Raises PageClosed."""
         routed = cast("Routed", exchange.routed)
@@ -156,7 +192,9 @@ class DestinationGuards:
         if not self._callers.key_allows_methods(exchange, methods):
             raise PageClosed(Reason.NOT_ALLOWED)
         pending: dict[tuple[str, str], DestinationGuard] = {}
-        for visit, guards in self._guards(exchange, destination, overrides):
+        for visit, guards in self._guards(
+            exchange, destination, overrides, any_spelling=any_spelling
+        ):
             for guard in self._needed(exchange, visit, guards):
                 wrapped = DestinationGuard(guard, visit)
                 if wrapped.key not in clearance.passed:
@@ -192,12 +230,18 @@ class DestinationGuards:
         return needed
 
     def _guards(
-        self, exchange: Exchange, destination: VirtualHost, overrides: set[bytes]
+        self,
+        exchange: Exchange,
+        destination: VirtualHost,
+        overrides: set[bytes],
+        *,
+        any_spelling: bool = False,
     ) -> Iterator[tuple[Visit, list[PageGuard]]]:
         """Yield the guards in the rules of the client's app, and then in the destination's."""
         routed = cast("Routed", exchange.routed)
         request = exchange.request
         own = self._own_app(exchange)
+        one_spelling = not any_spelling and self._has_one_spelling(exchange, destination)
         if (protection := own.config.protection) is not None:
             visit = self._visit(exchange, own)
             lines = self._lines_for_routes(exchange, routed.received or request)
@@ -205,7 +249,7 @@ class DestinationGuards:
             methods = _methods(own, overrides, request.method)
             servers = servers_of(destination.app_id, destination.upstream)
             guards = protection.guards_on_detours(
-                page, routed.found, visit.target, methods, servers
+                page, routed.found, visit.target, methods, servers, one_spelling=one_spelling
             )
             yield visit, list(guards)
         if destination.app_id == own.app_id:
@@ -219,7 +263,8 @@ class DestinationGuards:
             page = Page(request.method, visit.hostname, visit.target, lines, exchange.client)
             methods = _methods(destination, overrides, request.method)
             routed.is_restricted |= protection.is_restricted(page)
-            yield visit, list(protection.guards_for_other_apps(page, methods))
+            guards = protection.guards_for_other_apps(page, methods, one_spelling=one_spelling)
+            yield visit, list(guards)
 
     def _own_app(self, exchange: Exchange) -> VirtualHost:
         """Return the current version of the app that the client called."""

@@ -34,6 +34,7 @@ from smartgw.routing.consumer import CallerRefusal
 from smartgw.routing.snapshot import BALANCED, Snapshot, VirtualHost
 from smartgw.transport.exchange import SAFE_METHODS, Exchange, Sent
 from smartgw.transport.exchange_handler import ExchangeHandler
+from smartgw.transport.headers import ONE_SPELLING
 from smartgw.transport.upstream.peer_pool import PeerPools
 from smartgw.transport.upstream.pools import Pools
 from smartgw_hosts.http.heads import RequestHead
@@ -49,6 +50,8 @@ class DestinationRule(Protocol):
     def refusal(self, exchange: Exchange, destination: VirtualHost) -> CallerRefusal | None: ...
 
     def forwarded_refusal(self, exchange: Exchange, destination: VirtualHost) -> Reason | None: ...
+
+    def relies_on_one_spelling(self, exchange: Exchange, destination: VirtualHost) -> bool: ...
 
 
 class Targets(TargetSource):
@@ -145,6 +148,9 @@ class Targets(TargetSource):
                 if reason is not None:
                     self._handler.fail(exchange, reason)
                     return
+            if _skipped_other_spelling(exchange, target):
+                self._handler.fail(exchange, Reason.NOT_ALLOWED)
+                return
             if is_behind(target.config, forward_token.owner_epoch):
                 # Gateways apply a move milliseconds apart, and the sender was first.
                 exchange.target = target
@@ -373,8 +379,12 @@ class Targets(TargetSource):
         else:
             # A route chose some of the app's hosts, or a URL, so keep that choice.
             target = target.for_upstream(previous.upstream)
-        has_changed = target.config is not previous.config
-        if has_changed and self.guards.refusal(exchange, target) is not None:
+        # The guards of a detour also depend on the hosts.
+        is_indirect = exchange.routed is not None and exchange.routed.is_indirect
+        may_differ = is_indirect or target.config is not previous.config
+        if may_differ and self.guards.refusal(exchange, target) is not None:
+            return None
+        if _skipped_other_spelling(exchange, target):
             return None
         exchange.target = target
         return target
@@ -417,6 +427,9 @@ class Targets(TargetSource):
             lines = [*lines, charge]
         if exchange.attempts is not None and exchange.attempts.waits_at_peer:
             lines = [*lines, b"x-smartgw-wait: 1"]
+        is_indirect = exchange.routed is not None and exchange.routed.is_indirect
+        if is_indirect and self.guards.relies_on_one_spelling(exchange, target):
+            lines = [*lines, b"x-smartgw-one-spelling: 1"]
         if lines is request.lines:
             return request  # nothing was added, so save the copy
         return request.copy(request.method, request.target, request.authority, lines)
@@ -433,6 +446,12 @@ def _skipped_policy(exchange: Exchange, target: VirtualHost) -> bool:
     else:
         passed_policy = None if exchange.vhost is None else exchange.vhost.config.named_policy
     return passed_policy != target.config.named_policy and target.requires_policy()
+
+
+def _skipped_other_spelling(exchange: Exchange, target: VirtualHost) -> bool:
+    """Return whether our hosts may read a peer's request as a page whose guards it has not met."""
+    is_marked = exchange.forward_token is not None and ONE_SPELLING in exchange.request.captured
+    return is_marked and target.spellings() > 1
 
 
 def new_plan(

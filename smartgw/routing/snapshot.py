@@ -48,6 +48,7 @@ class HostEntry:
         policy: the named policy that every request to the host must have passed, or empty.
         boot: identifies the process of a direct host. A connection to an earlier process at the
             same address may lead to an earlier version of the app.
+        one_spelling: the host has said that it never removes `/v1` from a path.
     """
 
     host_id: str
@@ -65,6 +66,7 @@ class HostEntry:
     deployment: str = ""
     policy: str = ""
     boot: int = 0
+    one_spelling: bool = False
 
 
 @dataclass(frozen=True, eq=False)
@@ -112,11 +114,13 @@ class VirtualHost:
     )
     _lifetime: Lifetime | None = field(init=False, repr=False)
     _loaded: VirtualHost | None = field(init=False, repr=False)
+    _spellings: int = field(init=False, repr=False)
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "_upstream_cache", None)
         object.__setattr__(self, "_lifetime", None)
         object.__setattr__(self, "_loaded", None)
+        object.__setattr__(self, "_spellings", 0)
         object.__setattr__(self, "external", isinstance(self.upstream, UrlUpstream))
         object.__setattr__(self, "selector", BALANCED if self.config.sticky is None else STICKY)
         scores_hosts = self.config.avoid_bad_hosts and len(self.hosts) > 1
@@ -193,6 +197,14 @@ class VirtualHost:
     def requires_policy(self) -> bool:
         """Return whether a host accepts only requests that have passed the app's named policy."""
         return any([host.policy != "" for host in (*self.hosts, *self.drained, *self.dedicated)])
+
+    def spellings(self) -> int:
+        """Return under how many paths the hosts may serve a model call, or 0 without any hosts."""
+        if not self._spellings and (self.hosts or self.drained or self.dedicated):
+            hosts = (*self.hosts, *self.drained, *self.dedicated)
+            count = 1 if all([host.one_spelling for host in hosts]) else 2
+            object.__setattr__(self, "_spellings", count)
+        return self._spellings
 
     def hostname(self, base: bytes) -> bytes:
         """Return the hostname of the app below a base domain, or empty if it has none."""

@@ -57,6 +57,7 @@ class HostUpdate:
         deployment: the only model deployment whose calls the host gets, or empty.
         policy: the named policy that an app must have for the host to serve it, or empty.
         boot: identifies the process of a direct host.
+        one_spelling: see `HostEntry`.
     """
 
     host_id: str
@@ -76,6 +77,7 @@ class HostUpdate:
     deployment: str = ""
     policy: str = ""
     boot: int = 0
+    one_spelling: bool = False
 
     def may_serve(self, app_id: str) -> bool:
         """Return whether the host may finish a request for this app."""
@@ -242,6 +244,7 @@ class RoutingTable:
                     deployment=host.deployment,
                     policy=host.policy,
                     boot=host.boot,
+                    one_spelling=host.one_spelling,
                 )
                 old = self.entry(host.host_id)
                 if old is not None and _entries_equal(old, entry):
@@ -628,5 +631,6 @@ def _entry_fields(host: HostEntry) -> tuple[object, ...]:
         host.region,
         host.deployment,
         host.policy,
+        host.one_spelling,
         host.boot,
     )

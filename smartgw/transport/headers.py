@@ -47,6 +47,8 @@ PROXY_CREDENTIAL: Final = CAPTURED + 10
 """Proxy-Authorization, which is sent only to a forward auth service."""
 WAIT: Final = CAPTURED + 11
 """A peer has nowhere else to send the request, which may therefore wait for a restarting host."""
+ONE_SPELLING: Final = CAPTURED + 12
+"""A peer has not applied the guards of the request's path with `/v1` added or removed."""
 # Request headers that the gateway reads and passes on. REAL_IP is accepted only from trusted
 # proxies, and TRACEPARENT is read only when tracing is enabled.
 ORIGIN: Final = CAPTURED_AND_FORWARDED
@@ -77,6 +79,7 @@ _READ = {
     b"x-smartgw-deployment": DEPLOYMENT,
     b"x-smartgw-charge": CHARGE,
     b"x-smartgw-wait": WAIT,
+    b"x-smartgw-one-spelling": ONE_SPELLING,
     b"proxy-authorization": PROXY_CREDENTIAL,
     b"origin": ORIGIN,
     b"access-control-request-method": PREFLIGHT_METHOD,

@@ -123,6 +123,7 @@ class Description:
         python_changed: the host's interpreter was removed or replaced after the host started.
         machine: identifies the host's machine until it reboots, or is empty.
         machine_since: the boot number of the host's first start on that machine.
+        one_spelling: the host never removes `/v1` from a path. See `model_calls`.
     """
 
     address: str
@@ -139,6 +140,7 @@ class Description:
     python_changed: bool = False
     machine: str = ""
     machine_since: int = 0
+    one_spelling: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -350,6 +352,8 @@ def description_to_json(description: Description) -> dict[str, object]:
         document["release"] = description.release
     if description.python_changed:
         document["python_changed"] = True
+    if description.one_spelling:
+        document["one_spelling"] = True
     if description.machine:
         document["machine"] = description.machine
         document["machine_since"] = description.machine_since
@@ -403,6 +407,7 @@ def read_description(document: dict[str, object]) -> Description:
         python_changed=document.get("python_changed") is True,
         machine=machine,
         machine_since=since,
+        one_spelling=document.get("one_spelling") is True,
     )
 
 

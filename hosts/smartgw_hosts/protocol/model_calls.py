@@ -1,7 +1,7 @@
 """The calls of OpenAI's and Anthropic's APIs, which a host may serve with and without `/v1`.
 
-A host whose base path ends in a version removes the client's `/v1` from these calls. Gateways don't
-know a host's base path, so they apply the guards of either spelling to both.
+A host whose base path ends in a version removes the client's `/v1` from these calls. Gateways
+apply the guards of either spelling to both, unless the app's hosts announce `one_spelling`.
 """
 
 import re

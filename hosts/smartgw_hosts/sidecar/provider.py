@@ -139,7 +139,7 @@ class Provider:
         if https and self._context is None:
             self._context = verified_tls()
         self.address: AppAddress = address
-        self._versioned_base = has_api_version(address.base_path)
+        self.removes_version = has_api_version(address.base_path)
         self.tls = self._context if https else None
         self.own_host = self._host_header or address.authority.removesuffix(
             ":443" if https else ":80"
@@ -186,7 +186,7 @@ class Provider:
         if not self.changes_requests:
             return head
         first, *lines = head.removesuffix(b"\r\n\r\n").split(b"\r\n")
-        if self._versioned_base:
+        if self.removes_version:
             first = _without_version(first, lines)
         if self.address.base_path:
             first = _with_base_path(self.address.base_path.encode(), first)

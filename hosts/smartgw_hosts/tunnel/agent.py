@@ -760,8 +760,16 @@ class TunnelAgent(TunnelClient):
         **options: Unpack[TunnelOptions],
     ) -> None:
         key = options["identity"].public_key
+        one_spelling = not deployments and (provider is None or not provider.removes_version)
         description = Description(
-            "", check_app_ids(apps), key, weight, region, version, http2=http2
+            "",
+            check_app_ids(apps),
+            key,
+            weight,
+            region,
+            version,
+            http2=http2,
+            one_spelling=one_spelling,
         )
         super().__init__(description, options)
         self._app = pool_for(to, deployments, provider, http2=http2)

@@ -226,11 +226,13 @@ def _create_agent(host: Host, direct: Direct) -> HostAgent:
     """
     key = host.key
     gateway_tls = trusting(host.options.gateway_ca) if host.options.gateway_ca else None
+    removes_version = host.provider is not None and host.provider.removes_version
     description: dict[str, Any] = {
         "weight": host.options.weight,
         "region": host.options.region,
         "version": host.options.app_version,
         "http2": host.options.http2,
+        "one_spelling": not (host.options.deployment or removes_version),
     }
     if host.join:
         return HostAgent.join(

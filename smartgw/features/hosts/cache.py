@@ -304,6 +304,7 @@ class HostSnapshotWriter(SnapshotWriter[HostSnapshot]):
             record.region,
             record.version,
             http2=record.http2,
+            one_spelling=record.one_spelling,
             release=record.release,
             machine=record.machine,
             machine_since=record.machine_since,

@@ -343,6 +343,7 @@ def _record(
         detail=detail,
         granted=agent.granted,
         http2=entry.http2,
+        one_spelling=True,  # a container has no base path
         deployment=path_group(entry.path, entry.policy) or entry.deployment,
         # The policy of a path guards its route instead of the whole app.
         policy=agent.policy or ("" if entry.path else entry.policy),

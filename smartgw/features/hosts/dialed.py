@@ -586,6 +586,7 @@ class TunneledHosts:
             machine=description.machine,
             machine_since=description.machine_since,
             http2=description.http2,
+            one_spelling=description.one_spelling,
             agent=description.agent,
             apps=apps,
             refused_apps=refused,

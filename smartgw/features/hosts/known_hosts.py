@@ -347,6 +347,7 @@ def host_update(
         granted=record.granted,
         drained=healthy and is_drained,
         http2=record.http2,
+        one_spelling=record.one_spelling,
         version=record.version,
         region=record.region,
         deployment=record.deployment,

@@ -31,12 +31,14 @@ class Clearance:
         passed: the app ID and the text of each destination guard whose I/O has admitted it.
         form: reads the body for method overrides, or None.
         admitted: the destination, configuration and caller that `refusal` last accepted.
+        one_spelling: the apps whose hosts, when it last had any here, all said `one_spelling`.
     """
 
     def __init__(self) -> None:
         self.passed: set[tuple[str, str]] = set()
         self.form: FormScanner | None = None
         self.admitted: tuple[object, ...] = ()
+        self.one_spelling: set[str] = set()
 
 
 def clearance_of(routed: Routed) -> Clearance:

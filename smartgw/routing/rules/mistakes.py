@@ -12,9 +12,13 @@ from typing import Any, Final, NamedTuple
 from urllib.parse import quote, unquote
 
 from smartgw.base.client_ip import unmapped_network
-from smartgw.routing.rules.document import RulesRefused, RulesViolation
+from smartgw.routing.rules.document import HOSTS, RulesRefused, RulesViolation
 
 _NETWORK_FIELDS: Final = (("ip_filter", "allow"), ("ip_filter", "deny"), ("respond", "except"))
+_GUARDS: Final = frozenset(
+    ("basic_auth", "forward_auth", "ip_filter", "policy", "require_caller", "sign_in")
+)
+"""The plugins that plainly decide who may call. A Python plugin may do anything."""
 _TOKEN: Final = re.compile(r"\\Q.*?\\E|\\.|\[\^?\]?(?:\[:\^?\w+:\]|\\.|[^]])*\]|.", re.DOTALL)
 """One escape, character class or character of a regular expression."""
 _ANCHORED: Final = re.compile(r"(?:\((?:\?[a-zA-Z-]*[:)])?)*(?:\^|\\A)")
@@ -37,6 +41,7 @@ def find_mistakes(document: Any) -> Iterator[Mistake]:
     for pointer, field, text, check in _values(document):
         if message := check(text):
             yield Mistake(pointer, message, (field, text))
+    yield from _guards_with_open_pages(document)
 
 
 def new_mistakes(mistakes: list[Mistake], stored: bytes | None) -> list[Mistake]:
@@ -81,6 +86,60 @@ def _values(document: Any) -> Iterator[tuple[str, str, str, Callable[[str], str]
                 for index, text in enumerate(entry.get(plugin, {}).get(field, ())):
                     pointer = f"{owner}/plugins/{number}/{plugin}/{field}/{index}"
                     yield pointer, field, text, _network_mistake
+
+
+def _guards_with_open_pages(document: Any) -> Iterator[Mistake]:
+    """Yield the guarded routes whose stripped paths an open catch-all route serves too."""
+    routes = document.get("routes", ())
+    open_routes = [route for route in routes if _is_catch_all(route) and not _is_guarded(route)]
+    opened_by = {
+        servers: route["name"] for route in open_routes for servers in _servers(document, route)
+    }
+    for number, route in enumerate(routes):
+        if not (route.get("strip_path") and _is_guarded(route) and _keeps_root(route)):
+            continue
+        if names := [opened_by[each] for each in _servers(document, route) if each in opened_by]:
+            message = (
+                f"leads to pages that route {names[0]} serves without this route's guard; remove "
+                f"strip_path, or give route {names[0]} the same guard or another upstream"
+            )
+            yield Mistake(f"/routes/{number}/strip_path", message, ("strip_path", route["name"]))
+
+
+def _is_guarded(route: Any) -> bool:
+    return any(name in _GUARDS for entry in route.get("plugins", ()) for name in entry)
+
+
+def _keeps_root(route: Any) -> bool:
+    """Return whether a route has a path to strip, and no plugin moves the rest elsewhere."""
+    has_prefix = any(match.get("prefix", "").strip("/") for match in route.get("match", ()))
+    return has_prefix and not any("rewrite" in entry for entry in route.get("plugins", ()))
+
+
+def _is_catch_all(route: Any) -> bool:
+    """Return whether a route passes on every path as it is."""
+    is_diverted = any(
+        name in ("python", "redirect", "respond", "rewrite")
+        for entry in route.get("plugins", ())
+        for name in entry
+    )
+    matches = route.get("match") or [{}]
+    return not is_diverted and any(
+        match.keys() <= {"hostnames", "prefix"} and match.get("prefix", "/") == "/"
+        for match in matches
+    )
+
+
+def _servers(document: Any, route: Any) -> Iterator[str]:
+    """Yield what a route's upstreams lead to. All versions and regions have the same pages."""
+    to = route.get("to", HOSTS)
+    for name in [to] if isinstance(to, str) else to:
+        upstream = document.get("upstreams", {}).get(name, {"hosts": {}})
+        if "hosts" in upstream:
+            yield f"hosts {upstream['hosts'].get('path', '')}"
+        if "app" in upstream:
+            yield f"app {upstream['app']}"
+        yield from upstream.get("urls", ())
 
 
 def _is_invisible(character: str) -> bool:

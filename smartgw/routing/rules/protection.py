@@ -2,8 +2,8 @@
 
 A route's guards are written for the request that a client sends, but they protect what the server
 does with it. A request takes a detour if it reaches the same page through another route: by a
-rewritten path, a method override, a file extension, a model call's other spelling, or a route of
-another app.
+rewritten path, a method override, a file extension, a model call's other spelling, another
+hostname, or a route of another app.
 """
 
 import re
@@ -22,7 +22,7 @@ from smartgw.routing.rules.document import (
     UpstreamUrl,
     UrlUpstream,
 )
-from smartgw.routing.rules.index import MATCH_BUDGET, RouteIndex
+from smartgw.routing.rules.index import MATCH_BUDGET, MatchRow, RouteIndex
 from smartgw.routing.rules.paths import (
     VARIABLE,
     PathPattern,
@@ -142,6 +142,21 @@ class Protection:
         for route in routes:
             if self._own[route.name] or route.name in self._closed:
                 self._locate(route)
+        sites = [row for row in table.rows if _hostname_of(row) and _is_catch_all(row.match)]
+        self._sites = {_hostname_of(row) for row in sites}
+        # A hostname that is private as a whole, such as an admin area or a staging copy, says
+        # nothing about the pages of the others.
+        private = {_hostname_of(row) for row in sites if self._is_private(row.route)}
+        named = [
+            row
+            for row in table.rows
+            if row.route.name in guarded
+            and _has_path(row.match)
+            and _hostname_of(row)
+            and _hostname_of(row) not in private
+        ]
+        self._named = RouteIndex(named, fold=True) if named else None
+        self._named_marks = {_landmark(row.match.path) for row in named}
         self._guards_calls = not table.rules.literal_paths and (
             bool(self._relocations) or any(map(_may_name_calls, paths))
         )
@@ -149,6 +164,9 @@ class Protection:
     def describes(self, table: RouteTable) -> bool:
         """Return whether these are the guards of that very table."""
         return self._table is table
+
+    def _is_private(self, route: Route) -> bool:
+        return route.name in self._closed or any(each.is_selective for each in route.plugins)
 
     def _locate(self, route: Route) -> None:
         """Record the paths that a guarded route rewrites its own to, or that they are unknown."""
@@ -197,9 +215,13 @@ class Protection:
         path, _, query = target.partition(b"?")
         if self._table.restricts_methods and (query or method == b"POST"):
             return True
-        if not (self._stems or self._has_any_stem or self._relocations or self._guards_calls):
+        marks = () if found is None or _names_hostname(found.match) else self._named_marks
+        has_aliases = self._stems or self._has_any_stem or self._relocations or self._guards_calls
+        if not (has_aliases or marks):
             return False
         if b"%" in path or not path.isascii():
+            return True
+        if marks and any(map(path.lower().__contains__, marks)):
             return True
         if self._guards_calls and _CALL_WORD.search(path):
             return True
@@ -217,6 +239,8 @@ class Protection:
         sent_target: bytes,
         overrides: Collection[bytes],
         servers: Servers,
+        *,
+        one_spelling: bool,
     ) -> Iterator[PageGuard]:
         """Yield the guards of the pages that a request to this app reaches. Raises PageClosed.
 
@@ -224,6 +248,7 @@ class Protection:
             found: the request's own route.
             sent_target: the target that `servers` receive.
             overrides: the methods that the servers may use instead of the request's.
+            one_spelling: the servers tell a model call with `/v1` from one without it.
         """
         is_rewritten = self._is_rewritten(found) and sent_target != received.target
         if found is None:
@@ -235,9 +260,8 @@ class Protection:
         if not self._has_guards_for(servers):
             return
         methods = (received.method, *overrides)
-        calls = self._same_calls(
-            sent_target, methods, servers, None if is_rewritten else found.match
-        )
+        own_match = None if is_rewritten else found.match
+        calls = [] if one_spelling else self._same_calls(sent_target, methods, servers, own_match)
         for target in (sent_target, *calls):
             for moved in self._relocations_at(target, methods, servers):
                 own = relocation_of(found.route, found.match, self._table.rules.plugins)
@@ -250,6 +274,10 @@ class Protection:
             aliases += [sent_target, *self._without_extensions(sent_target, None)]
         if len(aliases) * len(methods) > _MAX_LOOKUPS:
             raise PageClosed(Reason.AMBIGUOUS_PATH)
+        for target in aliases if is_rewritten else (received.target, *aliases):
+            for method in methods:
+                page = received._replace(method=method, target=target)
+                yield from self._guards_on_other_hostnames(page, servers)
         for target in aliases:
             for method in methods:
                 other = self._find_for(received._replace(method=method, target=target), servers)
@@ -260,8 +288,35 @@ class Protection:
                 if not _is_catch_all(other.match) or (target == sent_target and not is_one_page):
                     yield from self._guards_at(other)
 
+    def _guards_on_other_hostnames(self, page: Page, servers: Servers) -> Iterator[PageGuard]:
+        """Yield the guards that a page has at the hostnames that the rules name.
+
+        A route of the page's own, for its hostname or for the guarded path, is an exception.
+        """
+        if self._named is None:
+            return
+        rows = self._rows_at(self._named, page.target, servers)
+        hostnames = dict.fromkeys(map(_hostname_of, rows))
+        if not hostnames:
+            return
+        own = self._find_for(page, servers)
+        if own is not None and _names_hostname(own.match):
+            return
+        if len(hostnames) > _MAX_LOOKUPS:
+            raise PageClosed(Reason.NOT_ALLOWED)
+        is_private = own is not None and self._is_private(own.route)
+        for name in hostnames:
+            if is_private and name in self._sites:
+                continue  # the public site hides a page that the private one serves
+            hostname = b"*" + name if name.startswith(b".") else name
+            other = self._find_for(page._replace(hostname=hostname), servers)
+            if other is None or not (_names_hostname(other.match) and _has_path(other.match)):
+                continue
+            if own is None or not _has_same_paths(own.match.path, other.match.path):
+                yield from self._guards_of(other.route, other)
+
     def guards_for_other_apps(
-        self, page: Page, overrides: Collection[bytes]
+        self, page: Page, overrides: Collection[bytes], *, one_spelling: bool
     ) -> Iterator[PageGuard]:
         """Yield the guards of a request that goes straight to the hosts. Raises PageClosed."""
         if not self._table.rows:
@@ -271,7 +326,9 @@ class Protection:
         yield from self._guards_at(found)
         if self._table.error_statuses(found.route):
             raise PageClosed(Reason.NO_UPSTREAM)  # such as a 503 during maintenance
-        yield from self.guards_on_detours(page, found, page.target, overrides, self._hosts)
+        yield from self.guards_on_detours(
+            page, found, page.target, overrides, self._hosts, one_spelling=one_spelling
+        )
         is_served_by_hosts = self._hosts <= self._servers[found.route.name]
         if not is_served_by_hosts and self._is_for_some_clients(page, self._hosts):
             raise PageClosed(Reason.NO_ROUTE)
@@ -291,11 +348,8 @@ class Protection:
         if not self._relocations:
             return
         is_literal = self._table.rules.literal_paths
-        readings = (
-            [segments_of(target.partition(b"?")[0])] if is_literal else _interpretations(target)
-        )
         used = {method.upper() for method in methods}
-        for path in {folded(segments) for segments in readings}:
+        for path in self._readings(target):
             text = b"/".join(path)
             candidates = (
                 each for mark, moved in self._relocations.items() if mark in text for each in moved
@@ -352,17 +406,23 @@ class Protection:
         """Return whether a route to these servers has the path, but only for certain clients."""
         if self._selective is None:
             return False
-        for segments in _interpretations(page.target):
-            candidates, _ = self._selective.find_rows(folded(segments), MATCH_BUDGET)
-            text = regex_input(folded(segments))
-            regexes = self._selective.by_regex.items()
-            candidates += [rows for regex, rows in regexes if regex.matches(text)]
+        rows = self._rows_at(self._selective, page.target, servers)
+        return any(_has_path(row.match) for row in rows)
+
+    def _rows_at(self, index: RouteIndex, target: bytes, servers: Servers) -> Iterator[MatchRow]:
+        """Yield the rows of a folded index that lead to these servers, and have a target's path."""
+        for path in self._readings(target):
+            candidates, _ = index.find_rows(path, MATCH_BUDGET)
+            text = regex_input(path)
+            candidates += [rows for regex, rows in index.by_regex.items() if regex.matches(text)]
             rows = (row for by_host in candidates for rows in by_host.values() for row in rows)
-            for row in rows:
-                has_path = row.match.path.segments or row.match.path.regex
-                if has_path and not self._servers[row.route.name].isdisjoint(servers):
-                    return True
-        return False
+            yield from (row for row in rows if self._servers[row.route.name] & servers)
+
+    def _readings(self, target: bytes) -> Iterable[Segments]:
+        """Return the folded paths that a server may read a target as. Raises PageClosed."""
+        if self._table.rules.literal_paths:
+            return [folded(segments_of(target.partition(b"?")[0]))]
+        return dict.fromkeys(map(folded, _interpretations(target)))
 
     def _same_calls(
         self, target: bytes, methods: Collection[bytes], servers: Servers, own: RouteMatch | None
@@ -435,6 +495,29 @@ def _may_pick_path(plugin: PluginEntry) -> bool:
 
 def _is_selective(match: RouteMatch) -> bool:
     return bool(match.clients or match.headers or match.cookies or match.query)
+
+
+def _has_path(match: RouteMatch) -> bool:
+    return bool(match.path.segments or match.path.regex)
+
+
+def _has_same_paths(one: PathPattern, other: PathPattern) -> bool:
+    patterns = [each.regex and each.regex.text for each in (one, other)]
+    return one.segments == other.segments and patterns[0] == patterns[1]
+
+
+def _names_hostname(match: RouteMatch) -> bool:
+    return bool(match.hosts or match.sni)
+
+
+def _hostname_of(row: MatchRow) -> bytes:
+    return row.host or row.sni
+
+
+def _landmark(path: PathPattern) -> bytes:
+    """Return a text that every ASCII spelling of a pattern's paths contains in lowercase."""
+    fixed = (segment for segment in folded(path.segments) if VARIABLE not in segment)
+    return max(fixed, key=len, default=b"")
 
 
 def _is_only_a_path(match: RouteMatch) -> bool:

@@ -15,10 +15,13 @@ from aiohttp.test_utils import TestServer
 from smartgw.features.apps.access_config import read_access_config
 from smartgw.features.apps.records import RulesHead, register
 from smartgw.proxy.plugins.scrypt import hash_password
+from smartgw_hosts.sidecar.options import AppAddress
+from smartgw_hosts.sidecar.provider import Provider
+from smartgw_hosts.tunnel.agent import TunnelAgent
 from tests.support.gateways.gateway import seed_file
 from tests.support.in_process.gateway import InProcessGateway, in_process_gateway
 from tests.support.in_process.local_plane import until
-from tests.support.in_process.wired_gateways import wired_gateways
+from tests.support.in_process.wired_gateways import WiredHost, wired_gateways
 
 OFFICE = [{"ip_filter": {"allow": ["10.0.0.0/8"]}}]
 USERS = {"anna": hash_password(b"secret", bytes(16))}
@@ -164,3 +167,53 @@ async def test_sign_in_login_services_and_late_overrides(
         await put("shop", {"plugins": [{"forward_auth": {"url": url + path}}]})
         assert await status("blog", "GET /admin") == expected
         assert app.seen[-1][1]["X-Forwarded-Host"] == "shop.apps.test"
+
+
+V1_GUARD = {
+    "routes": [{"name": "api", "match": [{"prefix": "/v1"}], "plugins": OFFICE}, {"name": "rest"}]
+}
+
+
+@pytest.mark.parametrize(("tunneled", "expected"), [(True, "c1"), (False, "ip_denied")])
+async def test_a_guard_on_v1_leaves_other_pages_open(
+    tmp_path: Path, tunneled: bool, expected: str
+) -> None:
+    """The direct host stands for an old one, which says nothing about its base path."""
+    async with wired_gateways(tmp_path, "c1") as (gateway,):
+        await gateway.add_host(tunneled=tunneled)
+        await gateway.write(rules_of("shop", V1_GUARD), rules_of("blog", TO_SHOP))
+        for app_id in ("shop", "blog"):
+            assert (await gateway.send("GET", "/models/sedan", app_id)).source == expected
+            assert (await gateway.send("POST", "/messages", app_id)).source == expected
+            assert (await gateway.send("GET", "/v1/models", app_id)).source == "ip_denied"
+
+
+@pytest.mark.parametrize(("tunneled", "expected"), [(True, "c2"), (False, "not_allowed")])
+async def test_another_clusters_hosts_must_tell_the_spellings_apart_too(
+    tmp_path: Path, tunneled: bool, expected: str
+) -> None:
+    async with wired_gateways(tmp_path, "c1", "c2") as (near, far):
+        await near.add_host(tunneled=True)
+        host = await far.add_host(tunneled=tunneled)
+        for gateway in (near, far):
+            await gateway.place("c2", 2)
+            await gateway.write(rules_of("shop", V1_GUARD))
+        assert (await near.send("GET", "/models")).source == expected
+        assert (await near.send("GET", "/docs/models")).source == "c2"
+        assert not any("x-smartgw-one-spelling" in each.headers for each in host.requests)
+
+
+async def test_a_host_with_a_versioned_base_path_is_guarded_under_both(tmp_path: Path) -> None:
+    async with wired_gateways(tmp_path, "c1") as (gateway,), TestServer(web.Application()) as app:
+        host = WiredHost("c1", "c1")
+        await gateway.write(host.enrollment, rules_of("shop", V1_GUARD))
+        async with TunnelAgent(
+            gateways=[gateway.url],
+            to=("127.0.0.1", app.port),
+            provider=Provider(AppAddress("http", "127.0.0.1", app.port, base_path="/v1")),
+            apps=["shop"],
+            host_id=host.host_id,
+            identity=host.identity,
+        ):
+            await until(lambda: gateway.routes_to(host))
+            assert (await gateway.send("POST", "/embeddings")).source == "ip_denied"

@@ -471,3 +471,76 @@ async def test_a_route_for_those_who_know_a_secret_is_restricted(secret: str) ->
     routed = gateway.host.received[0].routed
     assert routed is not None
     assert routed.is_restricted
+
+
+SHOP_ADMIN = route("admin", {"hostnames": ["shop.example"], "prefix": "/admin"}, plugins=OFFICE)
+STAFF_SITE = route("staff", {"hostnames": ["staff.example"]}, plugins=OFFICE)
+TO_SHOP = {"upstreams": {"shop": {"app": "shop"}}}
+HERE = {"hostnames": ["shop.apps.example"]}
+
+
+def matching(**match: Any) -> Json:
+    return SHOP_ADMIN | {"match": [match]}
+
+
+@pytest.mark.parametrize(
+    ("routes", "request_line", "expected"),
+    [
+        ([SHOP_ADMIN, REST], "GET /admin/users", "ip_denied"),
+        ([SHOP_ADMIN, REST], "GET /admin.json", "ip_denied"),
+        ([SHOP_ADMIN, REST], "GET /%61dmin", "ip_denied"),
+        ([SHOP_ADMIN, REST], "GET /Admin", "ambiguous_path"),
+        ([SHOP_ADMIN, V1], "GET /v1/admin", "ip_denied"),
+        ([SHOP_ADMIN | {"plugins": [], "to": "denied"}, REST], "GET /admin", "not_allowed"),
+        (
+            [matching(hostnames=["*.shop.example"], prefix="/admin"), REST],
+            "GET /admin",
+            "ip_denied",
+        ),
+        ([matching(sni=["shop.example"], prefix="/admin"), REST], "GET /admin", "ip_denied"),
+        ([matching(hostnames=["shop.example"], regex="/a.*"), REST], "GET /admin", "ip_denied"),
+        ([SHOP_ADMIN, route("blog", HERE | {"prefix": "/blog"}), REST], "GET /admin", "ip_denied"),
+        ([SHOP_ADMIN, STAFF_SITE, REST], "GET /admin", "ip_denied"),
+        ([SHOP_ADMIN, REST], "GET /docs/admin", ADMITTED),
+        ([SHOP_ADMIN, REST | {"to": "legacy"}], "GET /admin", ADMITTED),
+        ([SHOP_ADMIN, route("here", HERE)], "GET /admin", ADMITTED),
+        ([SHOP_ADMIN, route("own", {"prefix": "/admin"}), REST], "GET /admin", ADMITTED),
+        ([SHOP_ADMIN, route("up", {"path": "/admin/up"}), REST], "GET /admin/up", ADMITTED),
+        (
+            [SHOP_ADMIN, route("up", {"hostnames": ["shop.example"], "path": "/admin/up"}), REST],
+            "GET /admin/up",
+            ADMITTED,
+        ),
+        (
+            [matching(hostnames=["shop.example"], prefix="/posts", methods=["DELETE"]), REST],
+            "GET /posts",
+            ADMITTED,
+        ),
+        ([STAFF_SITE, REST], "GET /", ADMITTED),
+        (
+            [STAFF_SITE, matching(hostnames=["staff.example"], prefix="/api"), REST],
+            "GET /api",
+            ADMITTED,
+        ),
+    ],
+)
+async def test_a_guard_that_names_another_hostname(
+    routes: list[Json], request_line: str, expected: str
+) -> None:
+    gateway = InProcessProxy()
+    gateway.put_app("shop", rules=rules(*routes))
+    gateway.put_app("front", rules=rules({"name": "all", "to": "shop"}) | TO_SHOP)
+    assert await outcome(gateway, "shop", request_line) == expected
+    if expected == "ip_denied":
+        assert await outcome(gateway, "shop", request_line, STAFF) == ADMITTED
+        if routes[-1] is REST:
+            assert await outcome(gateway, "front", request_line) == expected
+
+
+async def test_a_public_hostname_can_hide_a_page_of_the_private_ones() -> None:
+    gateway = InProcessProxy()
+    hidden = SHOP_ADMIN | {"plugins": [], "to": "missing"}
+    public = route("public", {"hostnames": ["shop.example"]})
+    gateway.put_app("shop", rules=rules(hidden, public, REST | {"plugins": OFFICE}))
+    assert await outcome(gateway, "shop", "GET /admin", STAFF) == ADMITTED
+    assert await outcome(gateway, "shop", "GET /admin") == "ip_denied"

@@ -396,6 +396,7 @@ class Pool:
             reason=str(grant) if isinstance(grant, RejectionReason) else "unverified",
             since=now,
             http2=description.http2,
+            one_spelling=description.one_spelling,
             machine=description.machine,
             machine_since=description.machine_since,
         )
@@ -468,6 +469,7 @@ class Pool:
             release=description.release,
             python_changed=description.python_changed,
             http2=description.http2,
+            one_spelling=description.one_spelling,
             machine=description.machine,
             machine_since=description.machine_since,
         )

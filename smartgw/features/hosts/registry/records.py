@@ -57,7 +57,7 @@ class HostRecord:
         release: the version of Smart Gateway that it claims to run, or empty.
         python_changed: it reports that its interpreter was removed or replaced.
         policy: the named policy that its join token or its label requires, or empty.
-        machine, machine_since: see `Description`.
+        machine, machine_since, one_spelling: see `Description`.
     """
 
     host_id: str
@@ -85,6 +85,7 @@ class HostRecord:
     policy: str = ""
     machine: str = ""
     machine_since: int = 0
+    one_spelling: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -101,3 +101,36 @@ def test_the_kubernetes_controller_writes_none(match: Match) -> None:
     if match.regex is not None:
         for path in (b"/admin", b"/admin/", b"/admin/x", b"/a b", b"/admin "):
             assert Regex(written["regex"]).matches(path) == Regex(match.regex).matches(path)
+
+
+OFFICE = [{"ip_filter": {"allow": ["10.0.0.0/8"]}}]
+STRIPPED = {"name": "a", "match": [{"prefix": "/admin"}], "strip_path": True, "plugins": OFFICE}
+
+
+@pytest.mark.parametrize(
+    ("changes", "rest", "is_mistake"),
+    [
+        ({}, {}, True),
+        ({"to": "v2"}, {"match": [{"prefix": "/", "hostnames": ["shop.example"]}]}, True),
+        ({"to": "orders"}, {"to": {"hosts": 1, "orders": 1}}, True),
+        ({"to": "orders"}, {}, False),
+        ({"to": "container"}, {}, False),
+        ({"plugins": [{"compress": {}}]}, {}, False),
+        ({"strip_path": False}, {}, False),
+        ({}, {"plugins": OFFICE}, False),
+        ({}, {"to": "missing"}, False),
+        ({}, {"match": [{"prefix": "/public"}]}, False),
+    ],
+)
+def test_a_guard_on_a_stripped_path(
+    changes: dict[str, Any], rest: dict[str, Any], is_mistake: bool
+) -> None:
+    upstreams = {
+        "v2": {"hosts": {"version": "2.*"}},
+        "container": {"hosts": {"path": "/admin"}},
+        "orders": {"app": "orders"},
+        "missing": {"status": 404},
+    }
+    document = {"routes": [STRIPPED | changes, {"name": "rest", **rest}], "upstreams": upstreams}
+    pointers = [mistake.pointer for mistake in find_mistakes(document)]
+    assert pointers == ["/routes/0/strip_path"] * is_mistake
