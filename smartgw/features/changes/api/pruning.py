@@ -103,7 +103,8 @@ def prune_effects(inventories: Inventories, deleted: Iterable[str]) -> Iterator[
         if _has_provenance(inventories, key, Provenance.UNKNOWN):
             message = (
                 f"{path_of(key)} is deleted, although it may be older than its manager (version "
-                "0.1.0 did not record that); to keep it, first apply it with another manager"
+                "0.1.0 did not record that); to delete it without force, list it under `delete`, "
+                "and to keep it, first apply it with another manager"
             )
             yield Effect(key, "removed", message, needs_force=True)
 

@@ -162,21 +162,26 @@ async def test_a_read_only_session_has_no_write_controls(site: Site, chromium: C
         assert await dashboard.page.evaluate(SHOWN_RECORDS)
 
 
-async def test_an_upload_without_renewal_can_be_deleted(site: Site, chromium: Chromium) -> None:
-    chain, key = shared_ca().sign(["own.test"], time.time())
+@pytest.mark.parametrize(
+    ("hostname", "name"), [("own.test", "own.test"), ("*.own.test", "wildcard_own_test")]
+)
+async def test_an_upload_without_renewal_can_be_deleted(
+    site: Site, chromium: Chromium, hostname: str, name: str
+) -> None:
+    chain, key = shared_ca().sign([hostname], time.time())
     gateway = site.platform.gateway
     async with open_dashboard(chromium, gateway, None, route="certificates") as dashboard:
         await dashboard.click("Upload certificate")
-        await dashboard.fill("Hostname", "own.test")
+        await dashboard.fill("Hostname", hostname)
         await dashboard.fill("Certificate", chain.decode())
         await dashboard.fill("Private key", key.decode())
         await dashboard.click("Do not renew")
         await dashboard.click("Upload")
         await dashboard.wait_dialog_closed()
-        await dashboard.click("Delete own.test")
+        await dashboard.click(f"Delete {name}")
         await dashboard.click("Delete certificate")
         await dashboard.wait_dialog_closed()
-    assert site.platform.call("GET", "certificates/own.test").status == 404
+    assert site.platform.call("GET", f"certificates/{name}").status == 404
 
 
 async def test_a_live_domain_shows_what_is_served_and_can_move(

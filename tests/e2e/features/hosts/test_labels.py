@@ -3,6 +3,7 @@
 import json
 from collections.abc import Iterator
 from contextlib import closing
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -152,6 +153,29 @@ def test_paths_have_their_own_containers_and_policies(
         second.publish()
         wait_until(lambda: east.state("east-6.api--back") == "unhealthy")
         assert (post("/api/a"), post("/")) == (503, 200)
+
+
+def test_a_container_never_serves_its_guarded_path_without_the_policy(
+    federation: Federation, app: Upstream
+) -> None:
+    east = federation.gateways["east"]
+    policy = {"plugins": [{"respond": {"status": 403}}]}
+    assert east.internal("/api/v3/policies/staff?wait=30", "PUT", policy)[0] == 201
+    assert east.internal("/api/v3/apps/desk?wait=30", "PUT", {"owner": "east"})[0] == 201
+    hostname = f"desk.{BASE_DOMAIN}"
+    web = container("web", "desk", app)
+    admin = replace(web, name="web-admin", path="/admin", policy="staff")
+    statuses = set()
+
+    def is_served() -> bool:
+        is_up = east.request(hostname, "/").status == 200
+        statuses.add(east.request(hostname, "/admin").status)
+        return is_up
+
+    with scripted_agent("east-10", east, token=join_token(east, apps=["desk"])) as agent:
+        agent.publish(web, admin)
+        wait_until(is_served)
+    assert statuses - {503} == {403}
 
 
 def test_the_frontend_never_gets_the_requests_of_a_starting_path(

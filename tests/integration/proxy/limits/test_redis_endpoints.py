@@ -443,7 +443,9 @@ async def test_the_example_configuration_works() -> None:
     digest = hashlib.sha256(b"secret").hexdigest()
     with Valkey(config=text.replace("#" + "0" * 64, f"#{digest}")) as server:
         address = RedisAddress("127.0.0.1", server.port)
-        endpoints = RedisTarget("standalone", (address,), username="smartgw", password="secret")
+        endpoints = RedisTarget(
+            "standalone", (address,), username="smartgw", password="secret", database=1
+        )
         async with counters_client(endpoints) as client:
             client.submit("app x 1")
             assert (await client.take_verdicts(1))[0] == (0, [1, 60_000_000])
