@@ -86,14 +86,24 @@ class Peers:
         self._relay.register(kind.operation, read)
 
     async def query_cached[Q: Model, A: TrafficAnswer](
-        self, kind: QueryType[Q, A], query: Q, among: Collection[str], *, tenants: Tenants
-    ) -> dict[str, A]:
+        self, kind: QueryType[Q, A], *queries: Q, among: Collection[str], tenants: Tenants
+    ) -> list[dict[str, A]]:
         """Like `query_all`, but the answers may be a few seconds old unless the kind is live.
+
+        The queries run in order and are cached together, so that their figures can be compared.
 
         Args:
             tenants: The caller's tenants, or None for a platform token.
         """
-        key = (kind.name, query, frozenset(among))
+
+        async def run() -> list[dict[str, A]]:
+            answers: list[dict[str, A]] = []
+            for query in queries:
+                # Wait only once for a gateway that is silent.
+                answers.append(await self.query_all(kind, query, answers[-1] if answers else among))
+            return [{name: each[name] for name in answers[-1]} for each in answers]
+
+        key = (kind.name, queries, frozenset(among))
         slots: contextlib.AbstractAsyncContextManager[None] = contextlib.nullcontext()
         if tenants is not None:
             slots = self._tenant_slots.setdefault(
@@ -101,8 +111,8 @@ class Peers:
             )
         async with slots:
             if kind.is_live:
-                return await self.query_all(kind, query, among)
-            return await self._results.get(key, lambda: self.query_all(kind, query, among))
+                return await run()
+            return await self._results.get(key, run)
 
     async def query_all[Q: Model, A: TrafficAnswer](
         self, kind: QueryType[Q, A], query: Q, among: Collection[str] | None = None

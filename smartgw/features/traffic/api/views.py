@@ -118,16 +118,21 @@ class View:
         hosts = HostCount()
         async for key in slices.sliced(await self._visible_hosts()):
             hosts.add(self._hosts.hosts[key])
-        entered = await self._traffic(self._minute_query(TallyTable.TOTAL, *self._total_keys()))
+        total = self._minute_query(TallyTable.TOTAL, *self._total_keys())
         handled: dict[str, Tally] = {}
         forwards: Mapping[Key, Tally] = {}
         if self._tenants is None:
-            answers = await self._query(
-                messages.MINUTE, self._minute_query(TallyTable.TOTAL, HANDLED)
+            totals, forwarded, by_gateway = await self._query_together(
+                messages.MINUTE,
+                total,
+                self._minute_query(TallyTable.FORWARDS, HANDLED),
+                self._minute_query(TallyTable.TOTAL, HANDLED),
             )
-            for name, answer in sorted(answers.items()):
+            entered, forwards = await _sum_rows(totals), await _sum_rows(forwarded)
+            for name, answer in sorted(by_gateway.items()):
                 handled[name] = Tally.sum(Tally.unpack(packed) for _, packed in answer.rows)
-            forwards = await self._traffic(self._minute_query(TallyTable.FORWARDS, HANDLED))
+        else:
+            entered = await self._traffic(total)
         return {
             "coverage": self._coverage(),
             "stats": self._stats(Tally.sum(entered.values())),
@@ -249,8 +254,12 @@ class View:
         await self._load_hosts()
         if self._tenant_of(app_id) is None and app_id not in self._hosts.by_app:
             raise unknown("app", app_id)
-        traffic = await self._traffic(self._minute_query(TallyTable.TOTAL, key))
-        by_cluster = await self._traffic(self._minute_query(TallyTable.ERRORS, key))
+        totals, failures = await self._query_together(
+            messages.MINUTE,
+            self._minute_query(TallyTable.TOTAL, key),
+            self._minute_query(TallyTable.ERRORS, key),
+        )
+        traffic, by_cluster = await _sum_rows(totals), await _sum_rows(failures)
         errors: Counter[str] = Counter()
         for (_, reason), tally in by_cluster.items():
             errors[reason] += tally.requests
@@ -578,18 +587,29 @@ class View:
     async def _query[Q: Model, A: TrafficAnswer](
         self, kind: QueryType[Q, A], query: Q
     ) -> Mapping[str, A]:
-        """Query the gateways that have answered all earlier queries of this call."""
+        (answers,) = await self._query_together(kind, query)
+        return answers
+
+    async def _query_together[Q: Model, A: TrafficAnswer](
+        self, kind: QueryType[Q, A], *queries: Q
+    ) -> Sequence[Mapping[str, A]]:
+        """Query the gateways that have answered all earlier queries of this call.
+
+        Figures that a reader compares must come from one call, or one could be seconds older.
+        """
         if self._answered is None:
             self._answered = set(
                 [self._gateway] if self._gateway else await self._collector.responding()
             )
         if self._gateway in self._answered:
-            answer = await self._peers.query_one(self._gateway, kind, query)
-            answers = {} if answer is None else {self._gateway: answer}
+            own = [await self._peers.query_one(self._gateway, kind, query) for query in queries]
+            answers = [{} if answer is None else {self._gateway: answer} for answer in own]
         else:
             among = frozenset(self._answered)
-            answers = await self._peers.query_cached(kind, query, among, tenants=self._tenants)
-        self._answered &= answers.keys()
+            answers = await self._peers.query_cached(
+                kind, *queries, among=among, tenants=self._tenants
+            )
+        self._answered.intersection_update(*answers)
         return answers
 
     def _minute_query(self, table: TallyTable, *keys: SeriesKey) -> messages.MinuteQuery:
@@ -597,11 +617,7 @@ class View:
 
     async def _traffic(self, query: messages.MinuteQuery) -> dict[Key, Tally]:
         """Return the rows of the last minute, summed over the gateways."""
-        answers = (await self._query(messages.MINUTE, query)).values()
-        tallies: defaultdict[Key, Tally] = defaultdict(Tally)
-        async for key, packed in slices.sliced(row for answer in answers for row in answer.rows):
-            tallies[key].add(Tally.unpack(packed))
-        return tallies
+        return await _sum_rows(await self._query(messages.MINUTE, query))
 
     def _coverage(self, *, past: bool = False) -> Json:
         if self._gateway:
@@ -618,6 +634,14 @@ class View:
             "p50_ms": tally.latency_ms(0.5),
             "p95_ms": tally.latency_ms(0.95),
         }
+
+
+async def _sum_rows(answers: Mapping[str, messages.Traffic]) -> dict[Key, Tally]:
+    tallies: defaultdict[Key, Tally] = defaultdict(Tally)
+    rows = (row for answer in answers.values() for row in answer.rows)
+    async for key, packed in slices.sliced(rows):
+        tallies[key].add(Tally.unpack(packed))
+    return tallies
 
 
 def _deployment_health(
