@@ -1,9 +1,8 @@
-"""Suite-wide pytest configuration: isolation, parallelism, Hypothesis profiles and coverage."""
+"""Suite-wide pytest configuration: isolation, plugins, Hypothesis profiles and coverage."""
 
 import functools
 import gc
 import gettext
-import os
 import sys
 
 import pytest
@@ -24,16 +23,10 @@ pytest_plugins = [
     "tests.support.plugins.fixtures",
     "tests.support.plugins.missing_programs",
     "tests.support.plugins.searches",
-    "tests.support.plugins.shared_collection",
     "tests.support.plugins.timeouts",
     "tests.support.plugins.tracebacks",
+    "tests.support.plugins.workers",
 ]
-
-WORKERS_PER_CORE = 3
-"""Most integration and end-to-end tests spend their time waiting for servers and timers."""
-SLOW_WORKERS_PER_CORE = 2
-"""Many slow and external tests start several machines, which takes more CPU time."""
-MAX_WORKERS = 12
 
 # Hypothesis deadlines measure the machine rather than the code.
 settings.register_profile(
@@ -64,25 +57,6 @@ def pytest_configure(config: pytest.Config) -> None:
 
         # Coverage cannot trace compiled modules.
         nursery.disable_compiled_modules()
-
-
-def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
-    """Run individually named files in this process, and anything larger in parallel."""
-    if all(argument.partition("::")[0].endswith(".py") for argument in config.args):
-        return 0
-    from tests.support.plugins.tiers import (
-        selected_tiers,  # pytest must be the first to import a plugin
-    )
-
-    has_slow_tests = bool(selected_tiers(config) & {"slow", "external"})
-    per_core = SLOW_WORKERS_PER_CORE if has_slow_tests else WORKERS_PER_CORE
-    workers = min(per_core * len(os.sched_getaffinity(0)), MAX_WORKERS)
-    paths = [config.invocation_params.dir / argument for argument in config.args]
-    if paths and all(path.is_dir() for path in paths):
-        # Each file runs on one worker, so additional workers would only cost startup time.
-        files = sum(1 for path in paths for _ in path.rglob("test_*.py"))
-        workers = min(workers, files)
-    return workers if workers > 1 else 0
 
 
 def pytest_collection() -> None:

@@ -13,7 +13,7 @@ from tests.support.paths import REPO
 
 @pytest.mark.slow
 def test_a_single_file_run_measures_the_gateway_process(tmp_path: Path) -> None:
-    """A single file runs without xdist workers, so coverage starts after conftest is imported."""
+    """A single file runs without workers, so coverage starts after conftest is imported."""
     data_file = tmp_path / "coverage"
     inherited = ("COVERAGE_", "PYTEST_", "SMARTGW_NATIVE")
     env = {name: value for name, value in os.environ.items() if not name.startswith(inherited)}

@@ -18,7 +18,7 @@ def note(event):
         print(event, file=events)
 is_broken = os.path.exists("broken")
 """
-PLUGINS = ("tiers", "ordering", "skips", "results")
+PLUGINS = ("tiers", "ordering", "skips", "results", "workers")
 
 
 class Project:
@@ -40,7 +40,7 @@ class Project:
         if "-n" in arguments:
             result = self._pytester.runpytest_subprocess("-p", "timeout", *arguments)
         else:
-            result = self._pytester.runpytest_inprocess(*arguments)
+            result = self._pytester.runpytest_inprocess("-n", "0", *arguments)
         return result.ret, events.read_text().split(), result.outlines[-1]
 
 
@@ -50,8 +50,7 @@ def project(pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch) -> Proje
     monkeypatch.setenv("PYTHONPATH", str(REPO), prepend=os.pathsep)
     plugins = " ".join(f"-p tests.support.plugins.{name}" for name in PLUGINS)
     pytester.makeini(
-        "[pytest]\nfilterwarnings = ignore::pytest.PytestWarning\n"
-        f"addopts = -p xdist --dist=loadfile --no-loadscope-reorder {plugins}"
+        f"[pytest]\nfilterwarnings = ignore::pytest.PytestWarning\naddopts = {plugins}"
     )
     (pytester.path / ".gitignore").write_text("/*\n!/tests\n__pycache__\n")
     subprocess.run(["git", "init", "-q"], check=True)
@@ -97,7 +96,7 @@ class TestRuns:
             "def test_1(): note('b1')",
             "def test_2(): os._exit(9) if is_broken else note('b2')",
         )
-        options = ("--resume", "-n", workers, "--max-worker-restart=0")
+        options = ("--resume", "-n", workers)
         project.broken.touch()
         assert project.run(*options)[0] != 0
         project.broken.unlink()

@@ -31,7 +31,7 @@ def importable(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
     monkeypatch.setenv(
         "PYTEST_PLUGINS",
-        "tests.support.plugins.tiers,tests.support.plugins.missing_programs,xdist.plugin",
+        "tests.support.plugins.tiers,tests.support.plugins.missing_programs,tests.support.plugins.workers",
     )
 
 

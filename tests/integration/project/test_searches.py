@@ -31,7 +31,7 @@ TESTS = """
 def _project(pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
     monkeypatch.setenv("PYTHONPATH", str(REPO))
-    plugins = "-p xdist -p timeout -p hypothesispytest -p tests.support.plugins.searches"
+    plugins = "-p timeout -p hypothesispytest -p tests.support.plugins.searches"
     pytester.makeini(f"[pytest]\naddopts = -rP --strict-markers --assert=plain {plugins}")
     pytester.makepyfile(TESTS)
 
@@ -43,7 +43,7 @@ def test_searches_are_short_and_repeatable_by_default(pytester: pytest.Pytester)
 
 
 def test_workers_search_with_the_reported_seed(pytester: pytest.Pytester) -> None:
-    result = pytester.runpytest_subprocess("--search", "--numprocesses=1")
+    result = pytester.runpytest_subprocess("--search", "-p", "tests.support.plugins.workers", "-n1")
     result.assert_outcomes(passed=2)
     (seed,) = set(re.findall(r"--search --seed (\d+)", result.stdout.str()))
     assert int(seed) != FIXED_SEED

@@ -32,7 +32,7 @@ def case_paths(config: pytest.Config) -> list[Path]:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_cmdline_main(config: pytest.Config) -> Generator[None, int, int]:
-    """Select the test file before xdist chooses the number of workers."""
+    """Select the test file that runs the cases."""
     if case_paths(config):
         if config.getoption("file_or_dir"):
             raise pytest.UsageError("--cases takes one path; repeat the option for more")

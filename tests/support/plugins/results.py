@@ -15,7 +15,7 @@ import time
 from collections import defaultdict
 from collections.abc import Generator, Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Literal, NamedTuple
+from typing import Literal, NamedTuple
 
 import pytest
 
@@ -135,13 +135,9 @@ def pytest_configure(config: pytest.Config) -> None:
     for option in _INCOMPATIBLE_OPTIONS:
         if config.getoption(option, None):
             raise pytest.UsageError(f"--resume cannot be combined with {option}")
-    if hasattr(config, "workerinput"):
-        folder, passed = config.workerinput["results"]
-        config.pluginmanager.register(Selector(Path(folder), passed))
-    else:
-        recorder = Recorder(config)
-        config.pluginmanager.register(recorder)
-        config.pluginmanager.register(Selector(recorder.folder, recorder.passed_earlier))
+    recorder = Recorder(config)
+    config.pluginmanager.register(recorder)
+    config.pluginmanager.register(Selector(recorder.folder, recorder.passed_earlier))
 
 
 class Selector:
@@ -164,16 +160,12 @@ class Selector:
         is_partial = any(config.getoption(name, None) for name in _PARTIAL_COLLECTION_OPTIONS)
         if self._collected_every_file and not is_partial:
             for tier in selected_tiers(config):
-                self._list(tier, [item.nodeid for item in items if tier_of(item) == tier])
+                tests = [item.nodeid for item in items if tier_of(item) == tier]
+                (self._folder / f"{tier}.json").write_text(json.dumps(tests))
         yield
         # An unfinished file starts again, because its tests can build on each other.
         unfinished = {item.path for item in items if item.nodeid not in self._passed}
         keep_only(config, items, [item for item in items if item.path in unfinished])
-
-    def _list(self, tier: Tier, tests: list[str]) -> None:
-        draft = self._folder / f"{os.getpid()}.tmp"  # every worker writes the same list
-        draft.write_text(json.dumps(tests))
-        draft.replace(self._folder / f"{tier}.json")
 
 
 class Recorder:
@@ -190,11 +182,6 @@ class Recorder:
         self.passed_earlier = passed_tests(self._results())
         self._reports: dict[str, list[pytest.TestReport]] = defaultdict(list)
         self._verdict = ""
-
-    @pytest.hookimpl(optionalhook=True)
-    def pytest_configure_node(self, node: Any) -> None:
-        # A worker that replaces a crashed one must select the same tests as the others did.
-        node.workerinput["results"] = (str(self.folder), self.passed_earlier)
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
         reports = self._reports[report.nodeid]

@@ -6,7 +6,6 @@ A search is a Hypothesis property test, or a test that has the `search` marker a
 
 import secrets
 from dataclasses import dataclass
-from typing import Any
 
 import pytest
 from hypothesis import is_hypothesis_test, settings
@@ -48,7 +47,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "search: a random search, which --search makes longer")
     is_long = config.getoption("search")
-    seed = getattr(config, "workerinput", {}).get("search_seed", config.getoption("seed"))
+    seed = config.getoption("seed")
     if seed is None:
         seed = secrets.randbits(32) if is_long else FIXED_SEED
     config.stash[_SEARCH] = Search(seed=seed, is_long=is_long)
@@ -56,12 +55,6 @@ def pytest_configure(config: pytest.Config) -> None:
         settings.register_profile("thorough", settings(), max_examples=1_000, derandomize=False)
         settings.load_profile("thorough")
         config.option.hypothesis_seed = str(seed)
-
-
-@pytest.hookimpl(optionalhook=True)
-def pytest_configure_node(node: Any) -> None:
-    """Give every pytest-xdist worker the same seed."""
-    node.workerinput["search_seed"] = node.config.stash[_SEARCH].seed
 
 
 def pytest_report_header(config: pytest.Config) -> list[str]:

@@ -61,7 +61,7 @@ def keep_only(config: pytest.Config, items: list[pytest.Item], selected: list[py
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """Spare every worker from importing the files that have no test in the selected tier."""
+    """Skip importing the files that have no test in the selected tier."""
     if not collection_path.match("test_*.py"):
         return None
     level = _level(collection_path, config)

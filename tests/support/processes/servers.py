@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import ctypes
 import fcntl
+import itertools
 import os
 import shutil
 import signal
@@ -46,10 +47,9 @@ _SETPRIV = shutil.which("setpriv")
 def _ports() -> Iterator[int]:
     """Yield ports below the ephemeral range."""
     first, count = 12_000, 20_000
-    # Golden-ratio hashing spreads consecutive PIDs across the port range.
-    start = os.getpid() * 12_361 % count
-    while True:
-        yield from (first + (start + step) % count for step in range(count))
+    for step in itertools.count():
+        # Golden-ratio hashing spreads consecutive PIDs across the range. A fork gets its own part.
+        yield first + (os.getpid() * 12_361 + step) % count
 
 
 _PORTS = _ports()
