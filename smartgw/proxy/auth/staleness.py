@@ -20,14 +20,24 @@ def needs_current_state(
     if not vhost.app_id:
         return False  # the gateway's API must still admit the operator, so it decides for itself
     access = vhost.config.access
-    if (access is not None and access.closed) or missed.restricts(vhost.app_id):
+    if access is not None and access.closed:
         return True
-    if routed is None:
-        return False
-    if any(plugin.needs_credential and not plugin.is_exempt(target) for plugin in routed.plugins):
+    if any(missed.restricts(app_id) for app_id in _reachable_apps(vhost, routed)):
         return True
+    return routed is not None and any(
+        plugin.needs_credential and not plugin.is_exempt(target) for plugin in routed.plugins
+    )
+
+
+def _reachable_apps(vhost: VirtualHost, routed: Routed | None) -> list[str]:
+    """Return the app that a request is for, and those that its route or its catalog leads to."""
+    apps = [vhost.app_id]
+    access = vhost.config.access
+    if access is not None and access.catalog is not None:
+        for deployments in access.catalog.models.values():
+            apps += [deployment.app_id for deployment in deployments if deployment.app_id]
     rules = vhost.config.rules
-    if rules is None or routed.found is None:
-        return False
-    upstreams = (rules.upstreams.get(name) for name, _ in routed.found.route.to)
-    return any(isinstance(to, AppUpstream) and missed.restricts(to.app_id) for to in upstreams)
+    if rules is not None and routed is not None and routed.found is not None:
+        upstreams = [rules.upstreams.get(name) for name, _ in routed.found.route.to]
+        apps += [to.app_id for to in upstreams if isinstance(to, AppUpstream)]
+    return apps
