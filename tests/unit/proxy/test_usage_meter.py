@@ -6,7 +6,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from smartgw.base.errors import Reason
+from smartgw.base.errors import ERROR_SPECS, Reason
 from smartgw.base.persistent_map import PersistentMap
 from smartgw.features.models.usage import UsageKey, UsageSums
 from smartgw.proxy.usage_meter import configured_name
@@ -201,3 +201,28 @@ async def test_any_other_credential_leaves_a_public_app_working() -> None:
         assert exchange.request.lines[1:] == kept
         finish(gateway, exchange)
     assert take(gateway) == {SHOP: UsageSums(calls=len(keys) + len(own_credentials))}
+
+
+@pytest.mark.parametrize("sender", ["a client", "a peer", "a probe"])
+async def test_every_error_is_counted_as_the_manual_says(sender: str) -> None:
+    gateway = InProcessProxy()
+    gateway.put_app("shop", "acme")
+    if sender == "a probe":
+        gateway.proxy.answer_probe = lambda *_: b"{}"
+    probes = 0
+    for reason, error in ERROR_SPECS.items():
+        exchange = start(gateway)
+        if sender == "a peer":
+            exchange.forward_token = Mock()
+        gateway.proxy.refuse(exchange, reason)
+        is_probe = exchange.status == 200
+        probes += is_probe
+        if sender == "a peer" or is_probe:
+            expected = []
+        elif 400 <= error.status < 500 or reason in (Reason.APP_SUSPENDED, Reason.DOMAIN_PAUSED):
+            expected = [UsageSums(refusals=1)]
+        else:
+            page = 0 if error.status >= 500 else exchange.sent_bytes
+            expected = [UsageSums(calls=1, bytes_sent=page)]
+        assert list(take(gateway).values()) == expected, reason
+    assert bool(probes) == (sender == "a probe")

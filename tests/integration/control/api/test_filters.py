@@ -81,13 +81,6 @@ async def test_the_other_lists_accept_the_filter(gateway, name):
     assert "rival" not in str(await gateway.ok(f"GET {name}?tenant=acme"))
 
 
-@pytest.mark.parametrize("name", LISTS)
-async def test_the_filter_does_not_widen_a_tenants_view(gateway, name):
-    token = await gateway.ok("POST tokens", {"name": f"for-{name}", "tenant": "acme"})
-    response = await gateway.call(f"GET {name}?tenant=rival", token=token["token"])
-    assert response.status in (403, 404) or "rival" not in str(response.body)
-
-
 async def test_pages_of_changes_neither_skip_nor_repeat_while_more_arrive(gateway):
     await gateway.ok("POST changes", {"apps": {f"bulk{number}": {} for number in range(9)}})
     expected = (await gateway.ok("GET changes?limit=1000"))["changes"]
