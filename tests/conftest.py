@@ -17,6 +17,7 @@ pytest_plugins = [
     "pytester",
     "tests.support.cases.plugin",
     "tests.support.plugins.tiers",
+    "tests.support.plugins.changed",
     "tests.support.plugins.ordering",
     "tests.support.plugins.skips",
     "tests.support.plugins.results",
@@ -71,6 +72,7 @@ def pytest_collection_finish() -> None:
 
         load_kinds()
     gc.freeze()
+    gc.set_threshold(20_000)  # as in a gateway
     gc.enable()
 
 

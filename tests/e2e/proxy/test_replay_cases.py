@@ -241,6 +241,7 @@ def hold(connection: Connection, request: Request) -> None:
     connection.wait_closed()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("drip", [False, True])
 def test_r22_deadline_in_the_middle_of_a_body(
     short_timeout_gateway: Gateway, make_host: MakeHost, drip: bool

@@ -92,6 +92,7 @@ def test_trace_spans_two_clusters(tmp_path: Path) -> None:
     assert second.header("traceparent") == f"00-{TRACE_ID}-{parent}-01"
 
 
+@pytest.mark.extended
 def test_the_environment_configures_the_workers(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -145,6 +146,7 @@ def test_the_supervisor_passes_the_environment_on(tmp_path: Path) -> None:
             wait_until(lambda: collector.spans, description="a span")
 
 
+@pytest.mark.extended
 def test_a_collector_that_hangs_delays_no_request(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -33,6 +33,7 @@ def more_than(items: Sequence[object], count: int) -> bool:
     return len(items) > count
 
 
+@pytest.mark.extended
 def test_large_download_with_stalled_client(gateway: Gateway, make_host: MakeHost) -> None:
     """Sending 96 MiB to a client that pauses reading grows memory by less than 2 MiB."""
     host = make_host(sink_and_source(threading.Event()))

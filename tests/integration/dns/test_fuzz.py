@@ -20,9 +20,10 @@ from tests.support.plugins.searches import FIXED_SEED, Search
 SHORT_SEARCH_PACKETS = 12_000
 
 
-def test_a_short_fuzzing_run_finds_nothing() -> None:
+@pytest.mark.parametrize("packets", [200, pytest.param(1_200, marks=pytest.mark.extended)])
+def test_a_short_fuzzing_run_finds_nothing(packets: int) -> None:
     """There are no crashes or oversized answers, including over sockets."""
-    assert list(run(1_200, 20_261)) == []
+    assert list(run(packets, 20_261)) == []
 
 
 @pytest.mark.slow

@@ -159,6 +159,7 @@ async def test_a_malformed_message_closes_the_connection(packet: bytes) -> None:
             assert (await read_dns_response(other)).answer
 
 
+@pytest.mark.extended
 async def test_a_client_that_does_not_read_costs_little() -> None:
     """Buffering for a client that does not read is bounded, and no answer is lost."""
     count = 400  # 50 KiB each, far more than the kernel buffers

@@ -574,6 +574,7 @@ def test_the_command_names_its_repair_after_python_is_removed(root: Path) -> Non
     assert current(root) == "1"
 
 
+@pytest.mark.extended
 def test_a_unit_repairs_its_environment(
     root: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -86,6 +86,7 @@ def run_pytest(folder: Path, source: str, *options: str, **env: str) -> tuple[in
     return result.returncode, result.stdout + result.stderr
 
 
+@pytest.mark.extended
 def test_the_callers_setup_is_neither_found_nor_changed(tmp_path: Path) -> None:
     home, temporary = tmp_path / "home", tmp_path / "tmp"
     temporary.mkdir()

@@ -235,6 +235,7 @@ def test_compiled_modules_exist() -> None:
     assert set(native.MODULES) - NAMES == set()
 
 
+@pytest.mark.extended
 def test_product_code_does_not_pack_lines() -> None:
     """Write each argument, item and attribute assignment by itself."""
     packed = [
@@ -306,6 +307,7 @@ def test_referenced_modules_exist() -> None:
     assert violations == {}
 
 
+@pytest.mark.extended
 def test_referenced_exceptions_exist() -> None:
     """Every exception that a docstring names must exist."""
     errors = {name for name in vars(builtins) if name[0].isupper()}
@@ -323,6 +325,7 @@ def test_referenced_exceptions_exist() -> None:
     assert violations == {}
 
 
+@pytest.mark.extended
 def test_only_tests_that_run_alone_assert_a_time_limit() -> None:
     """Upper bounds depend on the machine's load, so only guaranteed limits are tested."""
     violations: dict[str, list[int]] = {}

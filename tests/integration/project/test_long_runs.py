@@ -105,6 +105,28 @@ class TestRuns:
         project.write("helper", "changed = True")
         assert project.run(*options)[:2] == (0, ["a", "b1", "b2"])
 
+    def test_a_crash_fails_its_test_and_spares_the_other_files(self, project: Project) -> None:
+        project.write("test_a", "def test_1(): os._exit(9)", "def test_2(): note('a')")
+        project.write("test_b", "def test_it(): note('b')")
+        code, events, summary = project.run("-n", "1")
+        assert (code, events) == (1, ["b"])
+        assert "1 failed, 1 passed" in summary
+
+    def test_a_worker_that_is_stopped_early_cleans_up(self, project: Project) -> None:
+        project.write(
+            "test_a",
+            "@pytest.fixture(scope='module')",
+            "def server(): note('start'); yield; note('stop')",
+            "def test_it(server): note('wait'); time.sleep(600)",
+        )
+        project.write(
+            "test_b",
+            "def test_it():",
+            "    while 'wait' not in pathlib.Path('events').read_text(): time.sleep(0.05)",
+            "    assert False",
+        )
+        assert project.run("-n", "2", "-x")[:2] == (1, ["start", "wait", "stop"])
+
     def test_the_verdict_needs_every_test_of_every_tier(self, project: Project) -> None:
         project.write("test_a", "def test_1(): pass", "def test_2(): assert not is_broken")
         for tier in ("extended", "slow", "external"):

@@ -99,6 +99,7 @@ def test_the_private_attributes_of_argparse_exist() -> None:
     assert parser._get_formatter()._prog == "tool"
 
 
+@pytest.mark.extended
 def test_lexicon_lists_its_providers_and_their_options() -> None:
     """Once imported, lexicon warns when Hypothesis inspects it, so this runs in a subprocess."""
     script = """

@@ -9,6 +9,7 @@ CONTROL_PLANE = {"acme", "aiohttp", "dns", "prometheus_client", "smartgw.app"}
 OPTIONAL = {"jwt", "lexicon", "opentelemetry", "publicsuffixlist", "yaml"}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("code", "unwanted"),
     [

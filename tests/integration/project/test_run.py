@@ -187,6 +187,7 @@ def test_only_development_installs_its_tools(
     assert installs or result.stdout == "served\n"
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("change", "repair"),
     [

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.support.plugins import ordering, tiers
+from tests.support.plugins import ordering, searches, tiers
 
 FILES = {
     "tests/unit/test_logic": """
@@ -51,3 +51,32 @@ def test_selection(
     pytester.makepyfile(**FILES)
     passed, _, _ = pytester.inline_run(*arguments.split(), plugins=[tiers, ordering]).listoutcomes()
     assert {report.nodeid.partition("::test_")[2] for report in passed} == set(expected.split())
+
+
+SEARCHES = """
+    import pytest
+    from hypothesis import given, strategies
+    def test_plain(): pass
+    @pytest.mark.examples(200)
+    @given(strategies.integers())
+    def test_property(_):
+        print("example")
+"""
+
+
+@pytest.mark.parametrize(
+    ("arguments", "expected", "examples"),
+    [
+        ("", {"unit", "main", "plain", "property[20 examples]"}, 20),
+        ("-m extended tests/unit", {"program", "property[200 examples]"}, 200),
+        ("--quick", {"unit", "plain"}, 0),
+    ],
+)
+def test_the_length_of_searches(pytester, monkeypatch, arguments, expected, examples):
+    monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
+    pytester.makeini("[pytest]\nfilterwarnings = ignore::pytest.PytestUnknownMarkWarning")
+    pytester.makepyfile(**FILES, **{"tests/unit/test_searches": SEARCHES})
+    run = pytester.inline_run(*arguments.split(), plugins=[tiers, searches])
+    passed, _, _ = run.listoutcomes()
+    assert {report.nodeid.partition("::test_")[2] for report in passed} == expected
+    assert sum(report.capstdout.count("example") for report in passed) == examples

@@ -28,7 +28,7 @@ MAX_VERSIONS = 5
 MIN_STORED_SECONDS = 5
 """The order of shorter files makes no difference, so their durations are not stored."""
 
-_PARTIAL_COLLECTION_OPTIONS = ("file_or_dir", "ignore", "ignore_glob", "lf")
+_PARTIAL_COLLECTION_OPTIONS = ("file_or_dir", "ignore", "ignore_glob", "lf", "quick", "changed")
 # With these options, a test of the same name checks something else.
 _INCOMPATIBLE_OPTIONS = ("--search", "--seed", "--cases", "--case-variants", "--cov")
 _INPUT_VARIABLES = ("NGHTTP2_SOURCE", "PREVIOUS_IMAGE", "STAGING_DOMAIN", "WINDOWS_PYTHON")

@@ -1,16 +1,21 @@
 """A pytest plugin that sets the length and the seed of fuzzers and other random searches.
 
 A search is a Hypothesis property test, or a test that has the `search` marker and reads the
-`search` fixture. By default it is short and has a fixed seed, which makes it a regression test.
+`search` fixture. Without `--search` it has a fixed seed, which makes it a regression test.
 """
 
 import secrets
+from collections.abc import Generator
 from dataclasses import dataclass
 
 import pytest
 from hypothesis import is_hypothesis_test, settings
 
+from tests.support.plugins.tiers import keep_only
+
 FIXED_SEED = 1
+SHORT_SHARE = 10
+"""The default tier tries one in so many of the examples that a property test asks for."""
 LONG_TIMEOUT_SECONDS = 4 * 3600
 
 
@@ -34,6 +39,26 @@ def search(pytestconfig: pytest.Config) -> Search:
     return pytestconfig.stash[_SEARCH]
 
 
+def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
+    if marker := metafunc.definition.get_closest_marker("examples"):
+        (count,) = marker.args
+        lengths = [count // SHORT_SHARE, pytest.param(count, marks=pytest.mark.extended)]
+        metafunc.fixturenames.append("examples")
+        metafunc.parametrize("examples", lengths, ids="{} examples".format)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> Generator[None, object, object]:
+    with pytest.MonkeyPatch.context() as patch:
+        if pyfuncitem.get_closest_marker("examples"):
+            # Hypothesis has no public way to change the settings of a test once it is defined.
+            name = "_hypothesis_internal_use_settings"
+            own = getattr(pyfuncitem.obj, name)
+            count = max(pyfuncitem.callspec.params["examples"], own.max_examples)
+            patch.setattr(pyfuncitem.obj, name, settings(own, max_examples=count))
+        return (yield)
+
+
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--search",
@@ -46,6 +71,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 @pytest.hookimpl(tryfirst=True)  # before Hypothesis reads its options
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "search: a random search, which --search makes longer")
+    config.addinivalue_line("markers", "examples(N): tries N examples in the extended tier")
     is_long = config.getoption("search")
     seed = config.getoption("seed")
     if seed is None:
@@ -74,9 +100,9 @@ def _is_search(item: pytest.Item) -> bool:
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    if not config.stash[_SEARCH].is_long:
-        return
-    config.hook.pytest_deselected(items=[item for item in items if not _is_search(item)])
-    items[:] = [item for item in items if _is_search(item)]
-    for item in items:
-        item.add_marker(pytest.mark.timeout(LONG_TIMEOUT_SECONDS), append=False)
+    if config.getoption("quick", False):
+        keep_only(config, items, [item for item in items if not _is_search(item)])
+    if config.stash[_SEARCH].is_long:
+        keep_only(config, items, [item for item in items if _is_search(item)])
+        for item in items:
+            item.add_marker(pytest.mark.timeout(LONG_TIMEOUT_SECONDS), append=False)

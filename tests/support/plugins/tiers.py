@@ -18,7 +18,16 @@ _MARKERS: dict[str, Tier] = {
     "slow": "slow",
     "external": "external",
 }
+_SELECTING_OPTIONS = ("file_or_dir", "markexpr", "keyword", "cases", "changed")
 _TIER = pytest.StashKey[Tier]()
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption(
+        "--quick",
+        action="store_true",
+        help="run only the unit tests of the default tier, without the random searches",
+    )
 
 
 def tier_of(item: pytest.Item) -> Tier:
@@ -38,13 +47,13 @@ def selected_tiers(config: pytest.Config) -> set[Tier]:
     """Return the tiers from which paths, `-m` and `-k` select tests."""
     if config.getoption("search", False):
         return set(TIERS)
+    if config.getoption("quick"):
+        return {"default"}
     expression = config.option.markexpr
     if expression in _MARKERS:
         # A test that overrides its file's tier still carries the file's marker.
         return {_MARKERS[expression]}
-    if any(
-        config.getoption(name, None) for name in ("file_or_dir", "markexpr", "keyword", "cases")
-    ):
+    if any(config.getoption(name, None) for name in _SELECTING_OPTIONS):
         return {"default", "extended", *(tier for tier in TIERS if tier in expression)}
     return {"default"}
 
@@ -65,11 +74,13 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
     if not collection_path.match("test_*.py"):
         return None
     level = _level(collection_path, config)
+    if config.getoption("quick") and level != "unit":
+        return True
     tiers = selected_tiers(config)
     if level == "e2e" and tiers == {"default"}:
         markers = [b"mark.smoke"]
     elif level == "unit" and "default" not in tiers:
-        markers = [b"mark.needs", *(f"mark.{tier}".encode() for tier in tiers)]
+        markers = [b"mark.needs", b"mark.examples", *(f"mark.{tier}".encode() for tier in tiers)]
     else:
         return None
     source = collection_path.read_bytes()

@@ -112,6 +112,7 @@ def test_change_report_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     assert len(differences_json(shadowed)) == 1
 
 
+@pytest.mark.extended
 def test_long_records_count_by_their_length() -> None:
     """The size limit of a change report accounts for record length."""
     before = zone("")

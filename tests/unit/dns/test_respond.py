@@ -377,6 +377,7 @@ def test_transfers_are_refused() -> None:
     assert record.endswith(wire[:2] + b"\0\x11\0\0")
 
 
+@pytest.mark.extended
 def test_response_cache_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     """Unique queries are answered without increasing memory use."""
     monkeypatch.setattr(respond, "MAX_CACHE_BYTES", 4_000)

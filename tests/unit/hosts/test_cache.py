@@ -59,6 +59,7 @@ def valid_key() -> str:
     return Identity.from_seed(os.urandom(32)).public_key.text
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "parse",
     [

@@ -13,10 +13,11 @@ INPUTS = 4_000
 SHORT_SEARCH_INPUTS = 60_000
 
 
-def test_fixed_seed_finds_no_discrepancies() -> None:
+@pytest.mark.parametrize("inputs", [INPUTS // 5, pytest.param(INPUTS, marks=pytest.mark.extended)])
+def test_fixed_seed_finds_no_discrepancies(inputs: int) -> None:
     """The parser never crashes, is never the most lenient and frames alike."""
     run = Run(seed=20_261)
-    while run.count < INPUTS:
+    while run.count < inputs:
         run.run_once()
     assert run.found == []
     # Enough inputs must be complete messages for all three parsers, not just noise.

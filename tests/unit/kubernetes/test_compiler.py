@@ -5,7 +5,7 @@ from dataclasses import replace
 from itertools import product
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from smartgw.kubernetes.compiler import DesiredApp, backends_in, compile_site, site_id
@@ -47,7 +47,7 @@ def outcomes(app: DesiredApp, *paths: str) -> list[str]:
 _PATHS = ["/" + "/".join(parts) for length in range(3) for parts in product("ab", repeat=length)]
 
 
-@settings(max_examples=60, deadline=None)
+@pytest.mark.examples(60)
 @given(st.lists(st.tuples(st.sampled_from(_PATHS), st.booleans()), max_size=8))
 def test_the_first_matching_rule_wins(matches: list[tuple[str, bool]]) -> None:
     def first(path: str) -> str:

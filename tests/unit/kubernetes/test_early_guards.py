@@ -1,6 +1,7 @@
 """While clusters disagree, a request passes the guards of both, and goes where it went before."""
 
-from hypothesis import given, settings
+import pytest
+from hypothesis import given
 from hypothesis import strategies as st
 
 from smartgw.kubernetes.compiler import compile_site
@@ -59,14 +60,14 @@ def compare(stored: dict, wanted: dict) -> list[tuple[set[str], set[str]]]:
     return results
 
 
-@settings(max_examples=150, deadline=None, derandomize=True)
+@pytest.mark.examples(150)
 @given(sites([None]), sites([None]))
 def test_paths_get_exactly_the_guards_of_both(stored: dict, wanted: dict) -> None:
     assert all(actual == required for actual, required in compare(stored, wanted))
     assert with_wanted_guards(with_wanted_guards(stored, wanted)[0], wanted)[1] == []
 
 
-@settings(max_examples=150, deadline=None, derandomize=True)
+@pytest.mark.examples(150)
 @given(sites([None, "GET", "POST"]), sites([None, "GET", "POST"]))
 def test_other_conditions_never_lose_a_guard(stored: dict, wanted: dict) -> None:
     assert all(actual >= required for actual, required in compare(stored, wanted))

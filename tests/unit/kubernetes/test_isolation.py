@@ -4,7 +4,7 @@ from dataclasses import replace
 from functools import cache
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from smartgw.kubernetes import limits
@@ -129,7 +129,7 @@ def served(namespace: str, items: list[Object], policy: TranslationSettings) -> 
     }
 
 
-@settings(max_examples=300, deadline=None)
+@pytest.mark.examples(300)
 @given(objects_in("hr", OWN), objects_in("rival", HOSTILE), st.sampled_from(POLICIES))
 def test_added_objects_never_change_an_isolated_namespace(
     own: list[Object], added: list[Object], policy: TranslationSettings

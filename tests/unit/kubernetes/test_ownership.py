@@ -2,7 +2,8 @@
 
 from dataclasses import replace
 
-from hypothesis import given, settings
+import pytest
+from hypothesis import given
 from hypothesis import strategies as st
 
 from smartgw.features.apps.holders import disagreement_of
@@ -32,7 +33,7 @@ def step(wanted: DesiredApp | None, stored: StoredApp | None, holder: str) -> St
     return stored_app(app_body(action, wanted, stored, holder), etag="")
 
 
-@settings(max_examples=100, deadline=None)
+@pytest.mark.examples(100)
 @given(st.lists(st.tuples(st.sampled_from(NAMES), st.sampled_from(["v1", "v2", None]))))
 def test_controllers_settle_and_never_overwrite_a_holder(
     changes: list[tuple[str, str | None]],

@@ -4,7 +4,7 @@ from dataclasses import replace
 from itertools import product
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from smartgw.base.errors import Reason
@@ -150,7 +150,7 @@ def test_forwarded_write_waits_for_the_end_of_a_move() -> None:
     assert script.result == 200
 
 
-@settings(max_examples=1_000)
+@pytest.mark.examples(1_000)
 @given(
     scenario=st.builds(
         Scenario,
@@ -176,15 +176,16 @@ def test_guarantees_hold_under_random_failures(scenario: Scenario, choices: byte
     assert_guarantees(script, played + refuse_until_done(script))
 
 
+@pytest.mark.parametrize("length", [2, pytest.param(3, marks=pytest.mark.extended)])
 @pytest.mark.parametrize("owner", ["any", "c1", "c2", None])
-def test_guarantees_hold_for_every_short_script(owner: str | None) -> None:
+def test_guarantees_hold_for_every_short_script(owner: str | None, length: int) -> None:
     """Random scripts rarely reach the failures that need one particular scenario."""
 
     def explore(scenario: Scenario, played: list[str]) -> None:
         script = Script(scenario)
         script.play(" ".join(played))
         assert_guarantees(script, played)
-        if len(played) < 3:
+        if len(played) < length:
             for name in script.events():
                 explore(scenario, [*played, name])
 
@@ -193,8 +194,9 @@ def test_guarantees_hold_for_every_short_script(owner: str | None) -> None:
     explore(replace(CUT_OFF_WRITE, owner=owner), [])
 
 
+@pytest.mark.parametrize("length", [1, pytest.param(2, marks=pytest.mark.extended)])
 @pytest.mark.parametrize("owner", ["any", "c1", "c2", None])
-def test_read_tries_everything_after_every_short_script(owner: str | None) -> None:
+def test_read_tries_everything_after_every_short_script(owner: str | None, length: int) -> None:
     def explore(scenario: Scenario, played: list[str], depth: int) -> None:
         script = Script(scenario)
         script.play(" ".join(played))
@@ -204,8 +206,8 @@ def test_read_tries_everything_after_every_short_script(owner: str | None) -> No
             explore(scenario, [*played, name], depth if name == "send" else depth - 1)
 
     for hosts, tunneled, forwarded in product((0, 2), (False, True), (False, True)):
-        explore(Scenario(b"GET", owner, hosts, tunneled=tunneled, forwarded=forwarded), [], 2)
-    explore(replace(CUT_OFF_READ, owner=owner, hosts=1, tunneled=True), [], 2)
+        explore(Scenario(b"GET", owner, hosts, tunneled=tunneled, forwarded=forwarded), [], length)
+    explore(replace(CUT_OFF_READ, owner=owner, hosts=1, tunneled=True), [], length)
 
 
 def refuse_until_done(script: Script) -> list[str]:
@@ -260,6 +262,7 @@ def test_a_waiting_write_goes_to_the_current_owner(owner: str) -> None:
     assert script.attempts[1].destination == ("host" if owner == "c1" else "peer")
 
 
+@pytest.mark.extended
 def test_a_crowd_of_waiting_requests_slows_only_its_own_tenants_polls() -> None:
     script = Script(RESTART_WRITE)
 

@@ -5,7 +5,7 @@ from typing import Any
 from unittest.mock import Mock
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from smartgw.base.errors import Reason
@@ -253,7 +253,7 @@ def test_without_a_directory_a_cluster_writes_only_to_the_apps_that_it_last_owne
     assert script.result == (200 if is_served else Reason.OWNER_UNLISTED)
 
 
-@settings(max_examples=1_000)
+@pytest.mark.examples(1_000)
 @given(
     scenario=st.sampled_from(
         [LOCAL, REMOTE, FORWARDED, UPLOAD, replace(LOCAL, hosts=2, tunneled=True, siblings=2)]

@@ -2,6 +2,7 @@
 
 import math
 from dataclasses import replace
+from functools import partial
 from statistics import mean
 
 import pytest
@@ -21,11 +22,12 @@ FAULTS = {
     "hangs": Host(delay=40),
 }
 each_fault = pytest.mark.parametrize("bad", FAULTS.values(), ids=FAULTS)
+extended = partial(pytest.param, marks=pytest.mark.extended)
 
 
 @each_fault
 @pytest.mark.parametrize("clients", [1, 200])
-@pytest.mark.parametrize(("hosts", "workers"), [(2, 1), (2, 2), (5, 1)])
+@pytest.mark.parametrize(("hosts", "workers"), [(2, 1), extended(2, 2), extended(5, 1)])
 def test_a_bad_host_spoils_few_requests(bad: Host, clients: int, hosts: int, workers: int) -> None:
     fleet = [bad, *[GOOD] * (hosts - 1)]
     assert Simulation(fleet, Visitors(10, clients), workers=workers).spoiled(5) <= 0.01
@@ -34,7 +36,7 @@ def test_a_bad_host_spoils_few_requests(bad: Host, clients: int, hosts: int, wor
 
 
 @each_fault
-@pytest.mark.parametrize("workers", [2, 8])
+@pytest.mark.parametrize("workers", [2, extended(8)])
 def test_workers_notice_a_bad_host_together_under_light_traffic(bad: Host, workers: int) -> None:
     runs = [
         Simulation([bad, GOOD], Visitors(1, 8), workers=workers, seed=seed) for seed in range(10)
@@ -42,6 +44,7 @@ def test_workers_notice_a_bad_host_together_under_light_traffic(bad: Host, worke
     assert mean(run.spoiled(5) for run in runs) <= 0.08
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("rate", [2, 50])
 def test_workers_do_not_add_up_their_occasional_failures(rate: float) -> None:
     flaky = Host(errors=0.02, start=-60)
@@ -117,6 +120,7 @@ def test_trials_are_reads() -> None:
     assert all(trial.is_read for trial in trials)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "others",
     [
@@ -136,6 +140,7 @@ def test_other_traffic_does_not_shift_visitors_between_equal_hosts(others: Visit
     assert mean(visit.met_suspicion for visit in run.between(0)) < 0.01
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("first", [GOOD, Host(delay=2), Host(delay=0.4), Host(errors=0.5)])
 def test_hosts_at_70_percent_of_their_capacity_do_not_oscillate(first: Host) -> None:
     run = Simulation([replace(first, threads=4), Host(threads=4)], Visitors(112), seconds=60)
@@ -281,6 +286,7 @@ def test_a_host_that_hangs_from_its_start_is_avoided() -> None:
 # ---- one client has one vote ----
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("bad", [FAULTS["errors"], FAULTS["rejects"]], ids=["500", "404"])
 @pytest.mark.parametrize(
     "others",
@@ -299,6 +305,7 @@ def test_other_traffic_sends_no_visitors_back_to_a_bad_host(bad: Host, others: V
     assert run.warned_about == {0}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("clients", [1, 40])
 @pytest.mark.parametrize("errors", [0.75, 1])
 def test_one_client_cannot_get_a_healthy_host_named(clients: int, errors: float) -> None:
@@ -321,6 +328,7 @@ def test_the_addresses_of_one_ipv6_network_share_a_vote() -> None:
 BUSY = Host(threads=4)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "traffic",
     [
@@ -337,6 +345,7 @@ def test_equal_busy_hosts_are_no_slower(traffic: tuple[Visitors, ...]) -> None:
     assert not run.warned_about
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("bad", "rate"),
     [
@@ -376,6 +385,7 @@ COLD_STARTS = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("fleet", "visitors", "seconds"), COLD_STARTS.values(), ids=COLD_STARTS)
 def test_scaling_out_and_rolling_reloads_are_no_worse_than_without_avoidance(
     fleet: list[Host], visitors: Visitors, seconds: float
@@ -411,7 +421,7 @@ KNOWN_WORSE = {26}
 
 
 @pytest.mark.parametrize(
-    "count", [5, pytest.param(100, marks=[pytest.mark.slow, pytest.mark.search])]
+    "count", [1, extended(5), pytest.param(100, marks=[pytest.mark.slow, pytest.mark.search])]
 )
 def test_random_fleets_do_no_worse(count: int) -> None:
     results = {number: how_much_worse(random_scenario(number)) for number in range(count)}

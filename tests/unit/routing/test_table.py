@@ -479,6 +479,7 @@ def test_hosts_are_selected_by_version_and_region() -> None:
 # ---- scale ----
 
 
+@pytest.mark.extended
 def test_ten_thousand_hosts() -> None:
     """With 10,000 hosts, the cost of an update is proportional to its size."""
     routing = table_with(

@@ -100,6 +100,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
         yield site
 
 
+@pytest.mark.extended
 def test_a_running_host_does_not_bring_back_a_deleted_app(site: Site) -> None:
     apps = ("wiki", "applied", "pruned", "undone")
     site.apply(apps={"wiki": {}, "applied": {}}, rules={"wiki": GUARD, "applied": GUARD})

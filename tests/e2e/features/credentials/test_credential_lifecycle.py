@@ -131,6 +131,7 @@ def site() -> Iterator[Site]:
         yield site
 
 
+@pytest.mark.extended
 def test_revocation_ends_unused_descendants_and_lists_the_others(site: Site) -> None:
     parent = site.token("parent", permissions=ADMIN)
     child = site.token("child", parent, permissions=["read", "write", "gateways"], tenant="acme")
@@ -297,6 +298,7 @@ def test_a_rollback_asks_before_it_gives_a_host_an_app_again(site: Site) -> None
     assert site.ok("GET", path)["apps"] == ["store", "web"]
 
 
+@pytest.mark.extended
 def test_a_preview_revokes_nothing_even_if_it_needs_several_batches(site: Site) -> None:
     site.ok("PUT", "tenants/large", {})
     for batch in ("a", "b"):

@@ -70,6 +70,7 @@ def healthy_hosts(machine: InstalledMachine, app_id: str) -> list[str]:
     return [row["host_id"] for row in hosts if row["state"] == "healthy" and app_id in row["apps"]]
 
 
+@pytest.mark.extended
 def test_one_token_works_with_a_listener_and_with_a_tunnel(
     machine: InstalledMachine, app: Upstream, capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
@@ -123,6 +124,7 @@ async def test_a_host_with_an_outdated_pin_is_told_the_cause_once(
     assert "firewall" not in message
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("listens", [False, True])
 async def test_a_check_in_says_whether_the_app_has_another_healthy_host(
     machine: InstalledMachine,

@@ -273,6 +273,7 @@ def test_no_login_csrf(site: Site, app: App, browser: Browser) -> None:
     assert SESSION not in browser.cookies[app.hostname]
 
 
+@pytest.mark.extended
 def test_a_code_works_once_on_its_own_hostname(
     app: App, browser: Browser, gateways: list[Gateway]
 ) -> None:
@@ -602,6 +603,7 @@ def test_an_unlisted_person_stores_nothing(site: Site, app: App, browser: Browse
     assert not any("sign_outs" in key for key in site.platform.stored_values().keys() - before)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("name", "claims"),
     [
@@ -694,6 +696,7 @@ def test_explain(site: Site, app: App) -> None:
     assert result["depends_on"] == ["who signs in (sign_in)"]
 
 
+@pytest.mark.extended
 def test_a_remote_gateway_fails_closed(site: Site, browser: Browser) -> None:
     app = site.app(tenant="far")
     browser.gateway = site.platform.remote_gateway("edge", "far").start()

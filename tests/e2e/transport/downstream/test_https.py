@@ -135,6 +135,7 @@ def test_plain_http_is_redirected(site: Site, make_host: MakeHost) -> None:
     assert steps["secure"].endswith(f"https://{host.hostname}:{site.port}/")
 
 
+@pytest.mark.extended
 def test_no_password_prompt_over_plain_http_without_a_certificate(tmp_path: Path) -> None:
     files = [write_certificate(tmp_path, names=["other.test"])]
     listen = {"https": [f"127.0.0.1:{free_port()}"]}
@@ -157,6 +158,7 @@ def test_no_password_prompt_over_plain_http_without_a_certificate(tmp_path: Path
         assert status_after("apps/shop", {"plain_http": True}) == 401
 
 
+@pytest.mark.extended
 def test_plain_http_is_redirected_while_a_certificate_is_planned() -> None:
     listen = {"https": [f"127.0.0.1:{free_port()}"]}
     acme = {"directories": [f"https://127.0.0.1:{free_port()}/unreachable"]}
@@ -176,6 +178,7 @@ def test_plain_http_is_redirected_while_a_certificate_is_planned() -> None:
         assert request("shop.example.com", "/.well-known/acme-challenge/x").status != 308
 
 
+@pytest.mark.extended
 def test_app_can_allow_plain_http(cluster: Cluster, make_host: MakeHost, tmp_path: Path) -> None:
     """An app can opt in to plain HTTP. Preflights are never redirected, because browsers treat
     a redirect as a rejection.
@@ -249,6 +252,7 @@ def test_fragmented_client_hello_is_accepted(site: Site) -> None:
             assert sock.recv(1) == answer
 
 
+@pytest.mark.extended
 def test_changed_certificate_file_is_reloaded(site: Site, make_host: MakeHost) -> None:
     """No restart is needed, open connections are unaffected, and invalid files are
     ignored.
@@ -344,6 +348,7 @@ def test_non_ascii_server_name_is_not_logged(site: Site) -> None:
     assert "UnicodeDecodeError" not in site.gateway.log()
 
 
+@pytest.mark.extended
 def test_tls_workers_behind_load_balancer(
     cluster: Cluster, make_host: MakeHost, tmp_path: Path
 ) -> None:

@@ -11,6 +11,8 @@ from functools import partial
 from itertools import count
 from typing import Any
 
+import pytest
+
 from smartgw.base.secrets import Secret, secret_key
 from smartgw.control.api.operations import Operation, OperationScope
 from smartgw.features.apps.records import Policy
@@ -237,6 +239,7 @@ def is_walked(operation: Operation, steps: Iterable[str]) -> bool:
     return any(re.fullmatch(rf"\w+: {operation.method} {path}(\?.*)?", step) for step in steps)
 
 
+@pytest.mark.extended
 async def test_no_call_about_one_customer_visits_the_others(tmp_path, monkeypatch):
     # The warm-up fills the history, which would otherwise grow with every call.
     monkeypatch.setattr("smartgw.features.changes.history.MAX_CHANGES", 20)

@@ -310,6 +310,7 @@ async def test_the_ca_is_notified_after_the_last_name_server_has_the_record(
         server.close()
 
 
+@pytest.mark.extended
 def test_acme_modules_are_imported_only_when_needed() -> None:
     """Only gateways that order load the ACME client, and workers parse no certificates."""
     code = "import sys, {}; sys.exit(bool({} & {{*sys.modules}}))"

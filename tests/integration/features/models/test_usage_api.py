@@ -38,6 +38,7 @@ async def gateway():
         yield gateway
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("page_rows", [4, 9, 40, 90])
 @pytest.mark.parametrize("group_by", ["day,tenant", "tenant,day", "caller,tenant,day"])
 async def test_a_csv_report_has_every_row_once_and_in_order(

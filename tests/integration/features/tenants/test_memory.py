@@ -55,6 +55,7 @@ def size_problems(gateway):
     return [each for each in problems if each.id == "config_large" and each.ended is None]
 
 
+@pytest.mark.extended
 async def test_a_tenant_is_charged_for_its_loaded_rules():
     async with in_process_gateway({}, limits={"memory_mib": 2_048}) as gateway:
         token = await tenant_with_apps(gateway, "a", "b", "c", "d")
@@ -76,6 +77,7 @@ async def test_a_tenant_is_charged_for_its_loaded_rules():
         assert "too many values" in refused.body["error"]["message"]
 
 
+@pytest.mark.extended
 async def test_a_full_gateway_refuses_growth_but_nothing_that_closes_or_frees(monkeypatch):
     make_gateways_small(monkeypatch)
     async with in_process_gateway({}) as gateway:
@@ -147,6 +149,7 @@ async def test_the_smallest_gateway_decides(monkeypatch):
             assert "16.0 MiB that gateway east/g2" in refused.body["error"]["message"]
 
 
+@pytest.mark.extended
 async def test_an_import_stops_when_it_cannot_fit_or_its_client_has_left(monkeypatch):
     make_gateways_small(monkeypatch)
     async with in_process_gateway({}) as gateway:

@@ -230,6 +230,7 @@ async def test_an_ipv6_network_counts_as_one_client(rig: Rig) -> None:
     listening.abort_all = lambda: None  # type: ignore[method-assign]  # these clients have no transport
 
 
+@pytest.mark.extended
 async def test_many_registered_apps_are_one_change(rig: Rig) -> None:
     """Apps that are being applied are not reported as unknown, and a burst is one swap."""
     apps = [register(app_id=f"app-{n}", hostnames=[f"{n}.example"]) for n in range(5000)]

@@ -123,6 +123,7 @@ async def test_a_burst_is_served_without_retries(server: Server, sources: list[s
     assert server.peak <= PLACES
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("kind", [Handshakes, PeerHandshakes])
 @pytest.mark.parametrize("sources", [["127.0.1.1"] * 2 * PLACES, addresses(2 * PLACES)])
 async def test_clients_that_retry_at_once_waste_no_handshake(

@@ -5,7 +5,7 @@ from itertools import product
 from typing import Any
 
 import pytest
-from hypothesis import assume, given, settings
+from hypothesis import assume, given
 from hypothesis import strategies as st
 
 from smartgw.features.apps.effects import app_effects
@@ -223,6 +223,7 @@ def test_a_policy_that_closes_another_apps_route_is_reported() -> None:
     assert closed in [effect.message for effect in app_effects(without, with_policy, key)]
 
 
+@pytest.mark.extended
 def test_large_rules_can_be_edited_and_stop_at_the_work_limit() -> None:
     guarded = [route(f"a{n}", prefix=f"/a/{n}", plugins=GUARD) for n in range(900)]
     assert not changes([*guarded, REST], [*guarded[::-1], route("new", prefix="/b"), REST][::-1])
@@ -361,7 +362,7 @@ def _edits(draw: st.DrawFn) -> tuple[list[Json], list[Json], list[str]]:
     return old, draw(st.lists(candidates, min_size=1, unique_by=lambda each: each["name"])), fields
 
 
-@settings(max_examples=150)
+@pytest.mark.examples(150)
 @given(_edits())
 def test_the_result_agrees_with_the_route_tables(
     edit: tuple[list[Json], list[Json], list[str]],

@@ -4,6 +4,8 @@ import gc
 import json
 import tracemalloc
 
+import pytest
+
 from smartgw.features.apps import exposure
 from smartgw.features.apps.records import App, RulesHead, app_key, rules_key
 from smartgw.state.config_state import ConfigState
@@ -18,6 +20,7 @@ def with_rules(state: ConfigState, app_id: str, version: int) -> ConfigState:
     return state.with_change({app_key(app_id): App(app_id), rules_key(app_id): rules})[0]
 
 
+@pytest.mark.extended
 def test_old_versions_are_dropped_and_rules_in_use_are_kept() -> None:
     state = with_rules(ConfigState(), "stable", 0)
     document = exposure._document(state, "stable")

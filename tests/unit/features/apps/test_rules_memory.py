@@ -91,7 +91,6 @@ def measure(rules):
         return loaded, tracemalloc.get_traced_memory()[0]
     finally:
         tracemalloc.stop()
-        gc.unfreeze()
         gc.enable()
 
 

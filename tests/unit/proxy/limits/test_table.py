@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import tracemalloc
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -59,6 +60,7 @@ def test_flood_does_not_reset_a_busy_caller() -> None:
     assert len(table) <= 1_000 + MAX_OVERFLOW_WINDOWS
 
 
+@pytest.mark.extended
 def test_a_flood_lets_newcomers_through() -> None:
     """New callers share windows while the table is full, and get their own later."""
     table = WindowTable(MINUTE, 1_000)

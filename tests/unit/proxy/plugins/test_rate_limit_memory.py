@@ -4,11 +4,14 @@ import tracemalloc
 from types import SimpleNamespace
 from typing import Any
 
+import pytest
+
 from smartgw.proxy.limits.span import Span
 from smartgw.proxy.plugins.rate_limit import ChargeOperation, PluginLimits
 from smartgw_hosts.cache import MIB
 
 
+@pytest.mark.extended
 async def test_a_tenant_cannot_fill_a_worker_with_windows() -> None:
     limits = PluginLimits(lambda: None)
     charges = [ChargeOperation(f"{entry:016}", 1_000, Span.of(3_600)) for entry in range(100)]

@@ -65,6 +65,7 @@ def cached_sessions() -> int:
     return sum(context.session_stats()["number"] for context in contexts)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("tickets", [False, True])
 @pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
 def test_all_certificates_share_one_bound(

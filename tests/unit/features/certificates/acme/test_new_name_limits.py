@@ -101,6 +101,7 @@ class Platform:
         self.store(renewed)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("tenant", ["", "saas"])
 def test_a_year_with_thirty_new_apps_a_week_and_a_mass_revocation(tenant):
     ca = LetsEncrypt(lifetime=45 * DAY)

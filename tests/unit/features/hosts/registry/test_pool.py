@@ -331,6 +331,7 @@ def test_no_host_is_forgotten_during_a_nats_outage(play: PoolDriver, h1: Simulat
     assert only_verify_action(play.tick(1060.0))
 
 
+@pytest.mark.extended
 def test_reverification_is_spread_out_after_an_outage() -> None:
     """Reverification is spread out after NATS recovers."""
     hosts = [SimulatedHost(f"h{n}") for n in range(300)]
@@ -463,6 +464,7 @@ def test_transitions_are_total() -> None:
 # caps
 
 
+@pytest.mark.extended
 def test_flood_by_number(play: PoolDriver, h1: SimulatedHost) -> None:
     """The number of provisional hosts is capped, and they evict no other host."""
     play.add_healthy_host(h1)
