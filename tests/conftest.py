@@ -50,6 +50,8 @@ def pytest_configure(config: pytest.Config) -> None:
     # Hypothesis also draws constants from the modules that happen to be imported, so the
     # examples would depend on which tests ran earlier.
     patch.setattr("hypothesis.internal.conjecture.providers._get_local_constants", Constants)
+    # Commands must not ask questions on the terminal that runs the tests.
+    patch.setattr("smartgw.client.terminal.DEVICE", "/dev/null")
     config.add_cleanup(patch.undo)
     if config.getoption("cov_source"):
         from tests.support.processes import (
@@ -74,9 +76,3 @@ def pytest_collection_finish() -> None:
     gc.freeze()
     gc.set_threshold(20_000)  # as in a gateway
     gc.enable()
-
-
-@pytest.fixture(autouse=True)
-def _no_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Keep commands from asking questions on the terminal that runs the tests."""
-    monkeypatch.setattr("smartgw.client.terminal.DEVICE", "/dev/null")

@@ -4,6 +4,7 @@ Each of these lists can already limit itself to the tenants of a token, so the f
 caller to one tenant. A list that defines `tenant` itself keeps its own.
 """
 
+import functools
 from dataclasses import replace
 
 from aiohttp import web
@@ -51,6 +52,7 @@ def _needs_filter(operation: Operation, query: type[BaseModel]) -> bool:
     )
 
 
+@functools.cache
 def _with_tenant_field(query: type[BaseModel]) -> type[BaseModel]:
     tenant = Field(default=None, description="Return only what this tenant can see.")
     return create_model(query.__name__, __base__=query, tenant=(Id | None, tenant))

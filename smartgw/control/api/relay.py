@@ -1,5 +1,6 @@
 """Relays API operations to the gateway named in `?gateway=`."""
 
+import functools
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from dataclasses import dataclass, replace
 from typing import Any, Final
@@ -85,14 +86,7 @@ class Relay:
         """Add the `gateway` parameter to an operation, whose `Read` must reply with a dict."""
         assert operation.method == "GET"
         self.register(operation, read)
-        parameter = Field(
-            default="",
-            max_length=200,
-            description="The gateway to query, as `cluster/id`. Defaults to this gateway.",
-            examples=[""],
-        )
-        base = operation.query or Model
-        query = create_model(f"{base.__name__}At", __base__=base, gateway=(str, parameter))
+        query = _with_gateway_field(operation.query or Model)
         errors = (
             ResponseSpec(404, "Not found, or `gateway` is unknown."),
             ResponseSpec(503, "The requested gateway did not respond."),
@@ -213,3 +207,14 @@ class Relay:
 
 def _can_answer(presence: Presence) -> bool:
     return presence.report.answers_queries and not presence.silent and not presence.report.leaving
+
+
+@functools.cache
+def _with_gateway_field(query: type[BaseModel]) -> type[BaseModel]:
+    gateway = Field(
+        default="",
+        max_length=200,
+        description="The gateway to query, as `cluster/id`. Defaults to this gateway.",
+        examples=[""],
+    )
+    return create_model(f"{query.__name__}At", __base__=query, gateway=(str, gateway))

@@ -219,6 +219,7 @@ def test_client_cancellation_reaches_the_app(
     assert channel.unary_unary("/t.App/Echo")(b"on", timeout=WAIT_TIMEOUT) == b"on"
 
 
+@pytest.mark.extended
 def test_thousand_concurrent_calls(site: Site) -> None:
     """All calls share one connection, and each gets its own response."""
     echo = site.channels[0].unary_unary("/t.App/Echo")

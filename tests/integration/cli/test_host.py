@@ -39,6 +39,7 @@ async def wait_for_message(
             await asyncio.sleep(0.01)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("raw", [False, True])
 async def test_host_lifecycle(tmp_path: Path, raw: bool) -> None:
     """The host announces itself, signs challenges, relays, and leaves on SIGTERM."""

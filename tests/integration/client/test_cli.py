@@ -51,6 +51,7 @@ def test_usage_errors_exit_with_code_2(argv: list[str], capsys: pytest.CaptureFi
     assert (": error: " if argv else "usage: smartgw") in capsys.readouterr().err
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("argv", [["serve"], ["config", "check"]])
 def test_a_bare_install_names_the_missing_extra(argv: list[str]) -> None:
     """A command that needs an extra prints one line that says what to install."""
@@ -60,6 +61,7 @@ def test_a_bare_install_names_the_missing_extra(argv: list[str]) -> None:
     assert result.stderr.count("\n") == 1
 
 
+@pytest.mark.extended
 def test_a_bare_install_runs_commands_that_need_no_extra(tmp_path: Path) -> None:
     """The sidecar and the API clients need only the base SDK."""
     base_modules = {
@@ -93,6 +95,7 @@ def test_version() -> None:
     assert smartgw("--version").stdout.startswith("smartgw 0.")
 
 
+@pytest.mark.extended
 def test_a_closed_pipe_causes_no_traceback() -> None:
     """The command exits silently when its output pipe is closed."""
     program = "import sys; from smartgw.__main__ import main; sys.exit(main())"
@@ -108,6 +111,7 @@ def test_a_closed_pipe_causes_no_traceback() -> None:
         assert "Traceback" not in process.stderr.read()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("argument", "program", "unbuffered"),
     [

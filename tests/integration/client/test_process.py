@@ -5,6 +5,8 @@ import pty
 import subprocess
 import sys
 
+import pytest
+
 
 def test_every_line_of_a_message_has_its_time_and_level() -> None:
     """Filtering by level finds every line of a multiline error."""
@@ -50,6 +52,8 @@ def test_a_copyable_snippet_is_logged_verbatim() -> None:
 def test_a_record_that_cannot_be_written_is_dropped_without_a_traceback() -> None:
     program = """
 import errno, logging, sys
+import pytest
+
 from smartgw.client.process import log_to_stderr
 
 def write(text):
@@ -68,6 +72,7 @@ logging.error("kept")
     assert line.endswith(" ERROR kept")
 
 
+@pytest.mark.extended
 def test_a_blocked_log_neither_stops_a_gateway_nor_its_exit() -> None:
     program = (
         "import logging; from smartgw.client.process import log_to_stderr as log; "

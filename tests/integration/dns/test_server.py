@@ -380,6 +380,7 @@ def sharing() -> Iterator[tuple[int, list[subprocess.Popen[str]]]]:
         process.communicate()
 
 
+@pytest.mark.extended
 def test_two_processes_share_an_address(
     sharing: tuple[int, list[subprocess.Popen[str]]],
 ) -> None:

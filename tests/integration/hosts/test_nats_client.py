@@ -324,6 +324,7 @@ async def test_a_slow_server_gets_a_longer_timeout() -> None:
             assert nats_client.counters["dial_failures"] >= 1
 
 
+@pytest.mark.extended
 async def test_a_flood_does_not_starve_the_event_loop() -> None:
     """Handlers run in batches, so 20,000 queued messages block the event loop only briefly."""
     count, iterations, busy = 20_000, 0, 0
@@ -840,6 +841,7 @@ async def test_a_backlog_raises_the_priority_of_the_queue() -> None:
     assert nats_client.queue.is_backlogged(now)
 
 
+@pytest.mark.extended
 async def test_all_parts_of_a_message_count_toward_the_limit() -> None:
     """The queue is bounded whichever part of a message is large."""
     for subject, payload, reply, headers in (

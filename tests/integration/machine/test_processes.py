@@ -71,6 +71,7 @@ async def test_a_failing_process_is_reported_until_it_recovers(
     await service.stop()
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("reaping")
 async def test_a_gateway_has_started_only_once_it_serves(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -121,6 +122,7 @@ async def gateway(
     await service.stop(signal.SIGKILL)
 
 
+@pytest.mark.extended
 async def test_a_handover_waits_for_a_stopping_gateway(gateway: GatewayService) -> None:
     """A gateway deletes its token before it exits, which must not look like a takeover."""
     old = gateway.process
@@ -136,6 +138,7 @@ async def test_a_handover_waits_for_a_stopping_gateway(gateway: GatewayService) 
     assert gateway.endpoint() is not None
 
 
+@pytest.mark.extended
 async def test_a_handover_stops_the_oldest_predecessor_if_there_are_too_many(
     gateway: GatewayService, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -160,6 +163,7 @@ def test_a_small_machine_keeps_fewer_predecessors(
     assert max_predecessors(workers, memory_mib << 20) == expected
 
 
+@pytest.mark.extended
 async def test_a_gateway_that_starts_during_a_stop_becomes_ready(gateway: GatewayService) -> None:
     """An upgrade starts the previous version as soon as its new gateway exits."""
     old = gateway.process
@@ -174,6 +178,7 @@ async def test_a_gateway_that_starts_during_a_stop_becomes_ready(gateway: Gatewa
     await until(lambda: gateway.started)
 
 
+@pytest.mark.extended
 async def test_an_upgrade_fails_if_a_round_starts_the_previous_version(
     gateway: GatewayService, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -196,6 +201,7 @@ async def test_an_upgrade_fails_if_a_round_starts_the_previous_version(
     become.assert_called_once()
 
 
+@pytest.mark.extended
 async def test_a_removal_ends_a_drain_that_has_already_begun(
     gateway: GatewayService, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -333,6 +333,7 @@ def test_usage_errors_are_rejected(argv: list[str], capsys: pytest.CaptureFixtur
     assert capsys.readouterr().err
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "crowd", [FEW_ROUTES, MANY_ROUTES, MANY_HOSTS], ids=lambda crowd: crowd.name
 )

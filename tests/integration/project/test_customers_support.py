@@ -1,9 +1,12 @@
 """The customers that tests and benchmarks build are ones that a gateway accepts."""
 
+import pytest
+
 from tests.support.in_process.gateway import in_process_gateway
 from tests.support.samples.customers import Customer, add_customers, customers_state
 
 
+@pytest.mark.extended
 async def test_a_gateway_has_every_part_of_a_customer() -> None:
     customer = Customer(7)
     async with in_process_gateway({"domains.probe": False}) as gateway:

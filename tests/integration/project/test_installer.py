@@ -150,6 +150,7 @@ def test_a_32_bit_python_gets_no_wheel_for_its_64_bit_kernel(
     assert installer.wheel_for_this_machine(names) == names[0]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("pattern", ["*.whl", "host.lock"])
 def test_a_changed_file_is_refused(root: Path, pattern: str) -> None:
     script = release(root, "1")
@@ -410,6 +411,7 @@ def test_another_users_directory_is_refused(root: Path) -> None:
     assert "belongs to another user" in run(release(root, "1"), code=1)
 
 
+@pytest.mark.extended
 def test_a_clone_in_the_target_directory_is_not_overwritten(root: Path) -> None:
     root.mkdir()
     (root / "install").write_text("the clone's script")
@@ -417,6 +419,7 @@ def test_a_clone_in_the_target_directory_is_not_overwritten(root: Path) -> None:
     assert os.listdir(root) == ["install"]
 
 
+@pytest.mark.extended
 def test_uninstalling_keeps_the_users_files(root: Path) -> None:
     (root / "versions/1-0123456789-host" / installer.BUNDLE).mkdir(parents=True)
     (root / "packages/mine").mkdir(parents=True)
@@ -424,6 +427,7 @@ def test_uninstalling_keeps_the_users_files(root: Path) -> None:
     assert list(root.glob("*/*")) == [root / "packages/mine"]
 
 
+@pytest.mark.extended
 def test_a_module_beside_a_release_is_not_imported(root: Path) -> None:
     script = release(root, "1")
     for name in ("__future__", "pkgutil", "argparse"):
@@ -438,6 +442,7 @@ def test_settings_in_a_parent_directory_are_ignored(root: Path) -> None:
     run(release(root, "1"))
 
 
+@pytest.mark.extended
 def test_a_full_disk_is_named(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     uv = root.with_name("uv")
     uv.write_text("#!/bin/sh\necho 'No space left on device'; exit 1\n")

@@ -123,6 +123,7 @@ def test_system_paths_are_redirected(module: str) -> None:
         assert getattr(import_module(module), name).is_relative_to(os.environ[ROOT_VARIABLE])
 
 
+@pytest.mark.extended
 def test_hanging_tests_end(tmp_path: Path) -> None:
     plugins = ("-p", "pytest_timeout", "-p", "tests.support.plugins.timeouts")
     code, output = run_pytest(tmp_path, HANGING_TESTS, *plugins, "--timeout=0.5")

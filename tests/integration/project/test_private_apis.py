@@ -138,6 +138,7 @@ def test_hypothesis_gets_its_local_constants_from_the_replaced_function(
     get_constants.assert_called_with()
 
 
+@pytest.mark.extended
 def test_nats_loads_without_aiohttp_which_stays_importable() -> None:
     script = """
 import sys

@@ -254,6 +254,7 @@ def test_help_needs_no_environment(tmp_path: Path) -> None:
     assert not (tmp_path / ".venv").exists()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("script", ["run", "install"])
 def test_an_older_python_starts_a_newer_one_or_says_how(script: str, tmp_path: Path) -> None:
     program = (

@@ -57,6 +57,7 @@ def test_last(shared): pass
 """
 
 
+@pytest.mark.extended
 def test_tracebacks_fail_the_right_tests(
     pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -39,6 +39,7 @@ def chained_assignments(source: str) -> Iterator[ast.Attribute]:
                 yield node
 
 
+@pytest.mark.extended
 def test_nothing_assigns_through_the_context_or_a_chain() -> None:
     paths = [path for pattern in CHECKED for path in (REPO / "smartgw").glob(pattern)]
     assert paths

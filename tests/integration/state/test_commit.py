@@ -50,6 +50,7 @@ async def test_a_change_is_never_partially_visible(gateways: StoreGroup) -> None
     assert observed[-1][0] == 8, "no change was planned by an outdated state"
 
 
+@pytest.mark.extended
 async def test_the_largest_change(gateways: StoreGroup) -> None:
     """1,000 records and 8 MiB are accepted, 1,001 are not, and a repeat changes nothing."""
     store = (await gateways.add()).store
@@ -61,6 +62,7 @@ async def test_the_largest_change(gateways: StoreGroup) -> None:
     assert (first.generation, repeated.generation, repeated.change) == (1000, 1000, {})
 
 
+@pytest.mark.extended
 async def test_a_stream_of_writes_starves_no_change(gateways: StoreGroup) -> None:
     """A steady stream of writes does not starve a change that creates apps."""
     first_store, second_store = (await gateways.add()).store, (await gateways.add()).store

@@ -243,6 +243,7 @@ async def test_a_large_backup_is_restored_with_three_replicas(tmp_path: Path) ->
         cluster.stop()
 
 
+@pytest.mark.extended
 async def test_a_large_restore_keeps_the_order_and_times_of_its_records() -> None:
     """So many additions are written in batches, around a record that is overwritten."""
     backed_up = apps("app", 1_200)

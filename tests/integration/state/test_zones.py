@@ -94,6 +94,7 @@ async def test_of_two_changes_to_one_version_the_second_is_refused(
         await first_gateway.writer.put(None, zone("other A 192.0.2.1\n"))
 
 
+@pytest.mark.extended
 async def test_a_large_zone_changes_in_parts(pair: list[ZoneGateway]) -> None:
     """Concurrent writes to a large zone lose no change and leave no orphaned part."""
     first_gateway, second_gateway = pair
@@ -313,6 +314,7 @@ async def test_a_part_without_a_head_changes_nothing(
     assert not conflicts.value.sent
 
 
+@pytest.mark.extended
 async def test_a_zone_with_too_many_parts_is_refused_before_one_is_written(
     pair: list[ZoneGateway], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -421,6 +423,7 @@ async def test_no_zone_waits_for_a_large_one(pair: list[ZoneGateway]) -> None:
     await wait_for_zone(pair, new_zone)
 
 
+@pytest.mark.extended
 async def test_slow_builds_do_not_block_traffic(
     pair: list[ZoneGateway], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -455,6 +458,7 @@ async def test_slow_builds_do_not_block_traffic(
     assert threads[-1] is threading.main_thread()
 
 
+@pytest.mark.extended
 async def test_many_small_zones_are_applied_together(
     pair: list[ZoneGateway], monkeypatch: pytest.MonkeyPatch
 ) -> None:

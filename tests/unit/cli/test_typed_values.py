@@ -41,6 +41,7 @@ def test_yaml_that_kubectl_reads(text):
     assert (document["a"], document["b"]) == (1, 2)
 
 
+@pytest.mark.extended
 def test_printed_commands_quote_app_ids():
     """An app ID can be any text, such as `My Shop`."""
     in_command = re.compile(r"smartgw [a-z-]+( (?!and |or |to |if )[^\s`;,()]*[\w-])* \Z")

@@ -94,6 +94,7 @@ def test_changed_chunks_reproduce_the_new_zone(writes: Sequence[Change], spread:
     assert (replica.serial, replica.records) == (after.serial, after.records)
 
 
+@pytest.mark.extended
 def test_large_zone_is_split_into_small_chunks() -> None:
     """Adding a record rewrites one chunk and the SOA."""
     before = large_zone(20_000)

@@ -89,6 +89,7 @@ def test_a_pin_covers_the_key_as_the_certificate_encodes_it() -> None:
         assert reader.key_hash(presenting(certificate)) == hashlib.sha256(encoded_key).digest()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("kind", _KEYS)
 def test_the_readers_agree_on_mutated_certificates(kind: str) -> None:
     """The hosts' reader skips the other fields, so it may accept what `cryptography` rejects."""

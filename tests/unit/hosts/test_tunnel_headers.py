@@ -72,6 +72,7 @@ def test_an_ambiguous_or_oversized_request_is_refused(
         assert refused.value.status == status
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("count", "length"), [(20_000, 60), (200, 10_000)])
 def test_unique_header_names_use_bounded_memory(
     converter: RequestConverter, count: int, length: int

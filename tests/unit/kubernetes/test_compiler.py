@@ -97,6 +97,7 @@ def test_an_invalid_rule_closes_its_object_and_no_other(invalid: Rule) -> None:
     assert "secret:" not in json.dumps(app.rules)
 
 
+@pytest.mark.extended
 def test_the_newest_objects_are_rejected_over_the_limit_and_their_guards_stay_closed() -> None:
     old = [rule(f"r{n}", f"/r{n}", created=f"1-{n:04}") for n in range(995)]
     new = [rule(f"new{n}", f"/new{n}", GUARD, created=f"2-{n:04}") for n in range(30)]

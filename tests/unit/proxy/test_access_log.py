@@ -94,6 +94,7 @@ def test_a_line_is_valid_json_for_any_bytes(target: bytes, agent: bytes, app_id:
     assert record["app_id"] == app_id
 
 
+@pytest.mark.extended
 def test_formatter_cache_is_bounded() -> None:
     """Untrusted hostnames and user agents cannot exhaust memory."""
     formatter = Formatter()

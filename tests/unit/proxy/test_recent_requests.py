@@ -54,6 +54,7 @@ def test_successes_are_sampled_only_under_load() -> None:
         assert [request.sampled for request in requests] == [bool(extra)] * MAX_SUCCESSES_PER_APP
 
 
+@pytest.mark.extended
 async def test_ten_thousand_apps_are_bounded_and_spare_another_tenant() -> None:
     request = summarize("app_refused", entry(status=422))
     log = RecentRequestLog()

@@ -35,8 +35,9 @@ def test_a_bad_host_spoils_few_requests(bad: Host, clients: int, hosts: int, wor
     assert light.spoiled(5) <= 0.08
 
 
+@pytest.mark.extended
 @each_fault
-@pytest.mark.parametrize("workers", [2, extended(8)])
+@pytest.mark.parametrize("workers", [2, 8])
 def test_workers_notice_a_bad_host_together_under_light_traffic(bad: Host, workers: int) -> None:
     runs = [
         Simulation([bad, GOOD], Visitors(1, 8), workers=workers, seed=seed) for seed in range(10)
@@ -60,6 +61,7 @@ def test_bad_hosts_do_not_cover_for_each_other(count: int) -> None:
     assert Simulation(fleet, Visitors(10)).spoiled(5) <= 0.005 * count
 
 
+@pytest.mark.extended
 def test_a_client_with_a_broken_url_hides_neither_a_fault_nor_its_repair() -> None:
     crawler = Visitors(30, clients=1, errors=1)
     run = Simulation([Host(errors=1, end=100), GOOD], Visitors(10), crawler, seconds=180)
@@ -68,6 +70,7 @@ def test_a_client_with_a_broken_url_hides_neither_a_fault_nor_its_repair() -> No
     assert run.warned_about == {0}
 
 
+@pytest.mark.extended
 def test_a_busy_client_does_not_wear_down_the_evidence_of_a_few_others() -> None:
     crawler = Visitors(30, clients=1, rejects=1)
     run = Simulation([FAULTS["rejects"], GOOD], Visitors(10, clients=3), crawler)
@@ -151,6 +154,7 @@ def test_hosts_at_70_percent_of_their_capacity_do_not_oscillate(first: Host) -> 
     assert mean(visit.seconds for visit in run.between(10)) < 2
 
 
+@pytest.mark.extended
 def test_busy_hosts_settle_after_a_failure() -> None:
     fleet = [Host(errors=1, end=10, threads=4), Host(threads=4)]
     run = Simulation(fleet, Visitors(112), seconds=40)
@@ -421,7 +425,7 @@ KNOWN_WORSE = {26}
 
 
 @pytest.mark.parametrize(
-    "count", [1, extended(5), pytest.param(100, marks=[pytest.mark.slow, pytest.mark.search])]
+    "count", [extended(5), pytest.param(100, marks=[pytest.mark.slow, pytest.mark.search])]
 )
 def test_random_fleets_do_no_worse(count: int) -> None:
     results = {number: how_much_worse(random_scenario(number)) for number in range(count)}

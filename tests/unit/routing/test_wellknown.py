@@ -176,6 +176,7 @@ def test_escapes_are_decoded_as_everywhere(parts: list[bytes]) -> None:
     assert wellknown._decoded(path) == unquote_to_bytes(path)
 
 
+@pytest.mark.extended
 def test_all_unicode_lookalikes_are_known() -> None:
     """The list of lookalike characters is complete for this Python's Unicode version."""
     names = ".well-known", "smartgw-challenge"

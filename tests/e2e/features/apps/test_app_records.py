@@ -21,8 +21,6 @@ from tests.support.machines.installation import DOMAIN, InstalledMachine
 from tests.support.processes.programs import SMARTGW, Program
 from tests.support.processes.servers import WAIT_TIMEOUT
 
-pytestmark = pytest.mark.smoke
-
 GUARD = {"plugins": [{"respond": {"status": 401}}]}
 
 
@@ -100,7 +98,6 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
         yield site
 
 
-@pytest.mark.extended
 def test_a_running_host_does_not_bring_back_a_deleted_app(site: Site) -> None:
     apps = ("wiki", "applied", "pruned", "undone")
     site.apply(apps={"wiki": {}, "applied": {}}, rules={"wiki": GUARD, "applied": GUARD})
@@ -130,6 +127,7 @@ def test_a_running_host_does_not_bring_back_a_deleted_app(site: Site) -> None:
         assert [*map(site.status, apps)] == [401, 200, 404, 404]
 
 
+@pytest.mark.smoke
 def test_a_labeled_or_invited_app_reserves_its_subdomain(site: Site) -> None:
     site.invite("invited")
     with site.agent("shop") as agent:
@@ -142,6 +140,7 @@ def test_a_labeled_or_invited_app_reserves_its_subdomain(site: Site) -> None:
         assert site.status("shop") == 404
 
 
+@pytest.mark.smoke
 def test_a_platform_wildcard_does_not_match_a_tenants_app(site: Site) -> None:
     site.apply(apps={"grafana": {"tenant": "acme"}})
     with site.agent("grafana", "loki") as agent:
@@ -159,6 +158,7 @@ def test_a_tenants_wildcard_registers_apps_within_its_quota(site: Site) -> None:
         assert (site.status("second"), site.status("ours")) == (404, 503)
 
 
+@pytest.mark.smoke
 def test_a_former_owners_host_does_not_serve_the_next_owner(site: Site) -> None:
     apps = ("moved", "reused", "kept")
     site.apply(apps={app: {"tenant": "acme"} for app in apps})

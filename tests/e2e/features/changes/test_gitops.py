@@ -15,8 +15,6 @@ from tests.support.gateways.config_changes import fetch_text, respond_with
 from tests.support.gateways.gateway import wait_until
 from tests.support.gateways.tenant_gateways import Platform, run_platform
 
-pytestmark = pytest.mark.smoke
-
 Run = Callable[..., str]
 ZONE = """\
 $TTL 300
@@ -77,6 +75,7 @@ def managed(platform: Platform, manager: str, token: str = "") -> list[str]:
     return list(apply(platform, token, manager=manager, dry_run=True)["orphaned"])
 
 
+@pytest.mark.smoke
 def test_pruning_undoes_a_reverted_commit(platform: Platform, run: Run) -> None:
     """Removing a file removes its records, and no others."""
     write("site/shop.json", manager="site", apps={"shop": {}})
@@ -104,6 +103,7 @@ def test_pruning_undoes_a_reverted_commit(platform: Platform, run: Run) -> None:
     assert managed(platform, "site") == ["apps/shop", "rules/shop"]
 
 
+@pytest.mark.smoke
 def test_wrong_input_prunes_nothing(platform: Platform, run: Run) -> None:
     """An empty, unrelated or much smaller input needs --force."""
     write("many/first.json", apps={"many-0": {}})
@@ -165,7 +165,6 @@ def test_a_rollback_restores_the_managers(platform: Platform) -> None:
     assert managed(platform, "two") == ["apps/later"]
 
 
-@pytest.mark.extended
 def test_maximum_size_change_still_records_its_manager(platform: Platform) -> None:
     """The inventory does not count toward the limit of 1,000 records."""
     tenants: dict[str, Any] = {f"full-{number}": {} for number in range(1000)}
@@ -283,6 +282,7 @@ def test_a_pruned_domain_is_released(platform: Platform) -> None:
     assert actions(apply(platform, delete=["apps/named"])) == {"apps/named": "delete"}
 
 
+@pytest.mark.smoke
 def test_apply_enforces_tenant_permissions_and_quotas(platform: Platform) -> None:
     """Permissions and quotas match each record's own API, and managers are per tenant."""
     red = issuing.token(tenants=["red"])

@@ -23,8 +23,6 @@ from tests.support.machines.installation import DOMAIN, InstalledMachine
 from tests.support.processes.programs import run
 from tests.support.processes.servers import WAIT_TIMEOUT
 
-pytestmark = pytest.mark.smoke
-
 ADMIN = ["read", "write", "gateways", "admin"]
 DOMAIN_OPERATIONS = {
     "read_domain",
@@ -131,7 +129,6 @@ def site() -> Iterator[Site]:
         yield site
 
 
-@pytest.mark.extended
 def test_revocation_ends_unused_descendants_and_lists_the_others(site: Site) -> None:
     parent = site.token("parent", permissions=ADMIN)
     child = site.token("child", parent, permissions=["read", "write", "gateways"], tenant="acme")
@@ -155,6 +152,7 @@ def test_revocation_ends_unused_descendants_and_lists_the_others(site: Site) -> 
     assert "gateway.idle" not in site.tokens()
 
 
+@pytest.mark.smoke
 def test_a_reused_name_inherits_nothing(site: Site) -> None:
     first = site.token("reused", tenant="acme")
     key = site.ok("POST", "keys", {"apps": ["store"]}, first)
@@ -200,6 +198,7 @@ def test_a_remote_gateway_is_a_token_whose_revocation_ends_its_poll(site: Site) 
         assert poll.result().status == 401
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("suspended", [False, True])
 def test_deleting_a_tenant_revokes_its_credentials(site: Site, suspended: bool) -> None:
     name = "banned" if suspended else "former"
@@ -273,6 +272,7 @@ def test_two_revocations_in_one_change_both_apply(site: Site) -> None:
     assert site.ok("GET", path)["apps"] == ["kept"]
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("how", ["deleted", "rekeyed", "expired"])
 def test_a_rollback_does_not_readmit_a_revoked_host(site: Site, how: str) -> None:
     path = f"enrollments/east/{how}"
@@ -298,7 +298,6 @@ def test_a_rollback_asks_before_it_gives_a_host_an_app_again(site: Site) -> None
     assert site.ok("GET", path)["apps"] == ["store", "web"]
 
 
-@pytest.mark.extended
 def test_a_preview_revokes_nothing_even_if_it_needs_several_batches(site: Site) -> None:
     site.ok("PUT", "tenants/large", {})
     for batch in ("a", "b"):
@@ -421,6 +420,7 @@ def test_a_domains_token_gets_403_for_everything_else(site: Site) -> None:
             assert site.call("POST", f"certificates/{name}/renew", token=bearer).status == 403
 
 
+@pytest.mark.smoke
 def test_an_app_token_reaches_no_other_app(site: Site) -> None:
     token = site.token("deploy", apps=["store"])
     assert allowed_operations(site, token, "blog") == APP_OPERATIONS | FILTERED_OPERATIONS

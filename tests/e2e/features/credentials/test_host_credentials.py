@@ -29,8 +29,6 @@ from tests.support.machines.installation import DOMAIN, InstalledMachine
 from tests.support.processes.servers import WAIT_TIMEOUT, free_port
 from tests.support.state.state_stores import until
 
-pytestmark = pytest.mark.smoke
-
 
 @pytest.fixture(scope="module")
 def machine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[InstalledMachine]:
@@ -70,7 +68,6 @@ def healthy_hosts(machine: InstalledMachine, app_id: str) -> list[str]:
     return [row["host_id"] for row in hosts if row["state"] == "healthy" and app_id in row["apps"]]
 
 
-@pytest.mark.extended
 def test_one_token_works_with_a_listener_and_with_a_tunnel(
     machine: InstalledMachine, app: Upstream, capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
@@ -92,6 +89,7 @@ def test_one_token_works_with_a_listener_and_with_a_tunnel(
     assert "create a new token: smartgw invite host" in " ".join(capsys.readouterr().err.split())
 
 
+@pytest.mark.smoke
 async def test_the_sdk_announces_itself_and_learns_the_owner(
     machine: InstalledMachine, app: Upstream, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -124,7 +122,6 @@ async def test_a_host_with_an_outdated_pin_is_told_the_cause_once(
     assert "firewall" not in message
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("listens", [False, True])
 async def test_a_check_in_says_whether_the_app_has_another_healthy_host(
     machine: InstalledMachine,
@@ -190,6 +187,7 @@ async def test_a_host_trusts_the_remote_gateways_that_serve_all_of_its_apps(
     machine.api.request("DELETE", "/api/v3/gateways/edge-acme")
 
 
+@pytest.mark.smoke
 async def test_credentials_are_limited_and_end_with_the_enrollment(
     machine: InstalledMachine, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -26,8 +26,6 @@ from tests.support.gateways.tenant_gateways import Platform, run_platform
 from tests.support.processes.programs import run
 from tests.support.services.oidc import CLIENT_ID, ScriptedProvider, oidc_settings
 
-pytestmark = pytest.mark.smoke
-
 API = "https://api.test"
 SESSION = "__Host-smartgw-session"
 PEOPLE = {"domains": ["work.example"], "groups": ["staff"]}
@@ -168,6 +166,7 @@ def browser(site: Site) -> Browser:
     return Browser(site)
 
 
+@pytest.mark.smoke
 def test_signing_in_and_out(site: Site, app: App, browser: Browser) -> None:
     query = browser.begin(app.url("/a?b=c"))
     assert query["redirect_uri"] == f"{API}/"
@@ -186,6 +185,7 @@ def test_signing_in_and_out(site: Site, app: App, browser: Browser) -> None:
     assert browser.begin(app.url())["prompt"] == "login"
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     "claims",
     [
@@ -232,6 +232,7 @@ def test_only_named_groups_are_kept(app: App, browser: Browser) -> None:
     assert seen(response) == ["Remote-User: sub:ann", "Remote-Groups: staff"]
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     "target", ["//evil.example", "/\\evil.example", "/%0d%0aA:b", "/?rd=https://evil.example"]
 )
@@ -253,6 +254,7 @@ def test_the_owner_of_a_domain_gets_no_code_without_consent(site: Site, browser:
     assert b"https://customer.example will learn" in page.body
 
 
+@pytest.mark.smoke
 def test_a_victims_code_is_useless_to_whoever_began(site: Site, app: App, browser: Browser) -> None:
     attacker = Browser(site)
     link = attacker.follow(app.url())
@@ -264,6 +266,7 @@ def test_a_victims_code_is_useless_to_whoever_began(site: Site, app: App, browse
     assert page.header("referrer-policy") == "strict-origin"
 
 
+@pytest.mark.smoke
 def test_no_login_csrf(site: Site, app: App, browser: Browser) -> None:
     attacker = Browser(site)
     browser.begin(app.url())
@@ -273,7 +276,6 @@ def test_no_login_csrf(site: Site, app: App, browser: Browser) -> None:
     assert SESSION not in browser.cookies[app.hostname]
 
 
-@pytest.mark.extended
 def test_a_code_works_once_on_its_own_hostname(
     app: App, browser: Browser, gateways: list[Gateway]
 ) -> None:
@@ -287,6 +289,7 @@ def test_a_code_works_once_on_its_own_hostname(
     assert browser.open(app.url(), f"Cookie: {SESSION}={url.partition('=')[2]}").status == 302
 
 
+@pytest.mark.smoke
 def test_a_sibling_cannot_plant_a_session(site: Site, app: App, browser: Browser) -> None:
     browser.sign_in(app.url())
     value = browser.cookies[app.hostname][SESSION]
@@ -307,6 +310,7 @@ def test_a_session_is_useless_elsewhere(site: Site, browser: Browser) -> None:
     assert browser.open("https://moved.example/").status == 302
 
 
+@pytest.mark.smoke
 def test_identity_headers_cannot_be_forged(app: App, browser: Browser) -> None:
     forged = [f"{name}: root" for name in ("Remote-User", "remote_email", "REMOTE.GROUPS")]
     browser.sign_in(app.url())
@@ -315,6 +319,7 @@ def test_identity_headers_cannot_be_forged(app: App, browser: Browser) -> None:
     assert seen(browser.open(app.url("/hooks"), *forged)) == []
 
 
+@pytest.mark.smoke
 def test_exempt_paths(app: App, browser: Browser) -> None:
     for path in ("/hooks", "/hooks/", "/hooks/a%20b.json?next=../x"):
         assert browser.open(app.url(path), method="POST").status == 200
@@ -344,6 +349,7 @@ def test_an_exempt_path_makes_an_app_partly_public(site: Site, browser: Browser)
     wait_until(lambda: observe() == ("private", 401))
 
 
+@pytest.mark.smoke
 def test_other_origins_cannot_use_a_session(app: App, browser: Browser) -> None:
     browser.sign_in(app.url())
     for header in ("Origin: https://sibling.example", "Origin: null", "Sec-Fetch-Site: same-site"):
@@ -362,6 +368,7 @@ def test_parallel_tabs_and_abandoned_attempts(app: App, browser: Browser) -> Non
         assert browser.follow(browser.follow(browser.approve(query))) == url
 
 
+@pytest.mark.smoke
 def test_api_clients_use_a_key(site: Site, app: App, browser: Browser) -> None:
     assert browser.gateway.request(app.hostname).status == 401
     assert seen(browser.open(app.url(), site.key(app))) == []
@@ -603,7 +610,6 @@ def test_an_unlisted_person_stores_nothing(site: Site, app: App, browser: Browse
     assert not any("sign_outs" in key for key in site.platform.stored_values().keys() - before)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(
     ("name", "claims"),
     [
@@ -696,7 +702,6 @@ def test_explain(site: Site, app: App) -> None:
     assert result["depends_on"] == ["who signs in (sign_in)"]
 
 
-@pytest.mark.extended
 def test_a_remote_gateway_fails_closed(site: Site, browser: Browser) -> None:
     app = site.app(tenant="far")
     browser.gateway = site.platform.remote_gateway("edge", "far").start()

@@ -470,6 +470,7 @@ def test_restricted_apps_fail_closed_when_state_is_stale(tmp_path: Path) -> None
         cluster.stop()
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("gateway")
 def test_credentials_are_never_leaked(
     cluster: Cluster, tmp_path: Path, tmp_path_factory: pytest.TempPathFactory

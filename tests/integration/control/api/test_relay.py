@@ -46,6 +46,7 @@ def connect(
     return endpoints["east"], sizes
 
 
+@pytest.mark.extended
 async def test_thousands_of_hosts_arrive_in_bounded_messages(tmp_path: Path) -> None:
     # Random text does not compress, so that a full page does not fit into a message.
     hosts = [FakeHost(f"h{n:04d}", detail=secrets.token_hex(700)) for n in range(2000)]

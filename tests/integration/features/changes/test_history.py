@@ -202,6 +202,7 @@ async def test_a_kept_edit_can_be_applied_again():
         assert again["changed"] == expected["changed"]
 
 
+@pytest.mark.extended
 async def test_the_stored_history_is_bounded_even_if_a_burst_outruns_a_trim(monkeypatch):
     burst_is_stored, fetch = asyncio.Event(), StoredHistory._fetch
 

@@ -148,6 +148,7 @@ def clock() -> Iterator[FastClock]:
     clock.close()
 
 
+@pytest.mark.extended
 def test_daily_checks_are_rate_limited_and_write_only_changes(
     clock: FastClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -163,6 +164,7 @@ def test_daily_checks_are_rate_limited_and_write_only_changes(
     assert max(revision for _, revision in stored_claims(store)) == len(records)
 
 
+@pytest.mark.extended
 def test_domains_are_still_served_after_a_day_without_dns(clock: FastClock) -> None:
     """This includes domains whose proof has been missing for almost a week."""
     prober = cast(ProofProber, SilentProber())

@@ -239,6 +239,7 @@ async def test_a_clock_that_is_set_back_does_not_replace_a_stored_day() -> None:
             assert (await read_day(reader, today(), name="chat"))[KEY].calls == 2 * SUMS.calls
 
 
+@pytest.mark.extended
 async def test_a_day_can_have_more_keys_than_fit_in_a_message() -> None:
     async with two_ledgers() as (ledger, _):
         kv, table = ledger._kv, UsageTable.of([(KEY, UsageSums(calls=1))]).encode()

@@ -9,6 +9,7 @@ from smartgw.features.tenants.ledger import Ledger
 from tests.support.in_process.gateway import in_process_gateway
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("has_rollout", [False, True])
 async def test_the_work_grows_no_faster_than_the_number_of_tenants(has_rollout):
     async def costs_computed(count):

@@ -135,6 +135,7 @@ async def test_a_full_gateway_refuses_growth_but_nothing_that_closes_or_frees(mo
         assert (await gateway.request("GET /", host=f"wiki.{BASE_DOMAIN}")).status == 403
 
 
+@pytest.mark.extended
 async def test_the_smallest_gateway_decides(monkeypatch):
     with Nats(jetstream=True) as nats:
         async with AsyncExitStack() as stack:

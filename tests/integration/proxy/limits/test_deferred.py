@@ -123,6 +123,7 @@ async def test_a_new_lease_gives_an_exhausted_caller_nothing(processes: list[Pro
     assert not await second.request("caller")
 
 
+@pytest.mark.extended
 async def test_thousands_of_callers_never_wait(processes: list[Process]) -> None:
     trio = processes[:3]
     await lease(*trio)

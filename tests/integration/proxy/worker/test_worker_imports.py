@@ -4,6 +4,8 @@ import json
 import subprocess
 import sys
 
+import pytest
+
 from smartgw.app import FEATURES
 from tests.support.in_process.local_plane import SETTINGS
 
@@ -40,6 +42,7 @@ def is_control_plane(module: str) -> bool:
     return False
 
 
+@pytest.mark.extended
 def test_a_worker_imports_no_control_plane() -> None:
     """A worker imports no control plane module, either at startup or lazily."""
     command = [sys.executable, "-c", WORKER, json.dumps([SETTINGS, DATA_MODULES])]

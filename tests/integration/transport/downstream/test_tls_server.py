@@ -168,6 +168,7 @@ async def test_a_client_may_open_all_connections_before_it_writes(server: Server
         assert await asyncio.get_running_loop().sock_recv(first, 1)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("kind", [Handshakes, PeerHandshakes])
 @pytest.mark.parametrize("sent", [0, 10, None], ids=["silent", "partial hello", "hello"])
 async def test_one_stalling_address_delays_no_other(
@@ -182,6 +183,7 @@ async def test_one_stalling_address_delays_no_other(
     assert server.peak <= PLACES
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("sent", [0, 10, None], ids=["silent", "partial hello", "hello"])
 async def test_many_stalling_addresses_do_not_keep_accepting_paused(
     server: Server, monkeypatch: pytest.MonkeyPatch, sent: int | None

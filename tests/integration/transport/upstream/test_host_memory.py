@@ -109,6 +109,7 @@ async def count_open(tunnels: list[RawTunnel]) -> int:
     return await asyncio.to_thread(lambda: sum(tunnel.is_open() for tunnel in tunnels))
 
 
+@pytest.mark.extended
 async def test_idle_tunnels_count_only_if_their_host_has_too_many(gateway: Gateway) -> None:
     ordinary = await gateway.open_tunnels([f"a-{number}" for number in range(50)] * 2)
     surplus = await gateway.open_tunnels(["b-1"] * 60)
@@ -118,6 +119,7 @@ async def test_idle_tunnels_count_only_if_their_host_has_too_many(gateway: Gatew
     assert 0 < closed == len(surplus) - await count_open(surplus)
 
 
+@pytest.mark.extended
 async def test_ordinary_tunnels_neither_shield_a_client_nor_pay_for_it(gateway: Gateway) -> None:
     ordinary = await gateway.open_tunnels([f"a-{number}" for number in range(100)] * 2)
     for _ in range(80):

@@ -90,6 +90,7 @@ def test_memory_is_released_incrementally() -> None:
     assert max(a - b for a, b in itertools.pairwise(sizes)) <= 5_000
 
 
+@pytest.mark.extended
 def test_memory_per_caller() -> None:
     """The default of 200,000 callers takes less than 80 MiB."""
     keys = [("app", f"10.{n >> 16}.{n >> 8 & 255}.{n & 255}") for n in range(20_000)]

@@ -416,6 +416,7 @@ async def test_rrsets_are_paginated_in_canonical_order(example: Api) -> None:
         assert status == 400
 
 
+@pytest.mark.extended
 async def test_pages_of_long_records_are_short(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
     """The page size is bounded in bytes, and slow work runs off the event loop."""
     threads: list[threading.Thread] = []
@@ -443,6 +444,7 @@ async def test_pages_of_long_records_are_short(api: Api, monkeypatch: pytest.Mon
     assert threading.main_thread() not in threads
 
 
+@pytest.mark.extended
 async def test_diffs_of_long_records_are_computed_off_the_event_loop(
     api: Api, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -684,6 +686,7 @@ async def test_a_file_must_match_the_zone_in_the_path(api: Api) -> None:
     assert status == 415
 
 
+@pytest.mark.extended
 async def test_a_large_zone_is_imported_and_changed(api: Api) -> None:
     """The listing of changes is bounded regardless of the number of records."""
     text = FILE + "".join(f"h{n} A 10.0.{n >> 8}.{n & 255}\n" for n in range(5_000))

@@ -145,6 +145,7 @@ def test_a_first_certificate_still_counts_after_its_renewal():
     assert platform.issued(new) == 10
 
 
+@pytest.mark.extended
 def test_a_backlog_gets_what_the_ca_allows_with_one_refusal_a_week():
     platform = Platform(LetsEncrypt())
     names = platform.add("app", 150)

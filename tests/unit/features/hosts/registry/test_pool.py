@@ -479,6 +479,7 @@ def test_flood_by_number(play: PoolDriver, h1: SimulatedHost) -> None:
     assert only_verify_action(play.publish(SimulatedHost("h7"), ANNOUNCE))
 
 
+@pytest.mark.extended
 def test_flood_by_bytes(play: PoolDriver, h1: SimulatedHost) -> None:
     """The size of provisional hosts is capped, including their later messages."""
     play.add_healthy_host(h1)

@@ -241,6 +241,7 @@ def test_a_tenants_agents_share_their_pauses(table: Table, monkeypatch: pytest.M
     assert pauses["other"] > pauses["node"]
 
 
+@pytest.mark.extended
 def test_departed_containers_are_bounded(table: Table) -> None:
     for batch in range(3):
         table.list(*(replace(SHOP, name=f"c{batch}-{number}") for number in range(MAX_CONTAINERS)))
