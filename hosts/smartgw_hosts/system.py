@@ -29,6 +29,7 @@ else:
     import fcntl
     import pwd
     import resource
+    import termios
 
 IS_LINUX: Final = sys.platform == "linux"
 """Whether this machine can also run a gateway, a container agent or a systemd service."""
@@ -375,6 +376,16 @@ def send_counters(sock: Any) -> tuple[str, int, int] | None:
             resent, sent = struct.unpack("100xI52xI", info)
             return name.partition(b"\0")[0].decode(), sent, resent
     return None
+
+
+def unacknowledged_bytes(descriptor: int) -> int:
+    """Return how many bytes a socket's peer has yet to receive. It is 0 except on Linux."""
+    if sys.platform == "linux":
+        with suppress(OSError):
+            return int.from_bytes(
+                fcntl.ioctl(descriptor, termios.TIOCOUTQ, bytes(4)), sys.byteorder
+            )
+    return 0
 
 
 def reset_on_close(sock: Any) -> None:

@@ -6,6 +6,8 @@ import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
+from operator import attrgetter
 from typing import Final, Unpack
 
 from smartgw_hosts.containers.model import Container, Inventory, LabelProblem, Source
@@ -37,6 +39,11 @@ PUBLISH_SECONDS_PER_CONTAINER: Final = 0.0002
 """Every gateway parses each inventory in full, so larger inventories are published less often."""
 
 _log = logging.getLogger(__name__)
+_HANDOVER_SECONDS: Final = 0.5
+"""The time to connect to a removed container. It is short, as the next one may get its address."""
+_ROLE: Final = attrgetter(
+    "app", "version", "region", "hostnames", "deployment", "policy", "path", "strip_path"
+)
 _ROUTING_FIELDS: Final = (
     "name",
     "app",
@@ -208,9 +215,11 @@ class ContainerAgent(TunnelClient):
                 conflicts.append(LabelProblem(container.source, message))
         previous = dict(self._backends)
         self._draining = (self._draining | previous.keys()) - wanted.keys()
-        for name, backend in previous.items():
-            if name not in wanted or not backend.can_serve(wanted[name]):
-                self._retire(self._backends.pop(name))
+        removed = [
+            self._backends.pop(name)
+            for name, backend in previous.items()
+            if name not in wanted or not backend.can_serve(wanted[name])
+        ]
         for name, container in wanted.items():
             if name in self._backends:
                 self._backends[name].relabel(container)
@@ -218,6 +227,8 @@ class ContainerAgent(TunnelClient):
                 self._backends[name] = self._new_backend(container, previous.get(name))
         # An inventory that is too large loses its end, so it must have the source's order.
         self._backends = {name: self._backends[name] for name in wanted}
+        for backend in removed:
+            self._retire(backend)
         self._apps = {container.app for container in wanted.values()}
         self._apps_with_url &= self._apps
         self._source_problems = tuple(inventory.problems)
@@ -245,8 +256,30 @@ class ContainerAgent(TunnelClient):
     def _retire(self, backend: _Backend) -> None:
         _log.info("removed %s from app %s", _describe(backend.container), backend.app)
         backend.watch.cancel()
-        backend.connections.retire()
         self._retired.append(backend)
+        pool = backend.connections
+        uploads = self.uploads.collecting_for(pool)
+        pool.find_substitute = partial(self._find_substitute, backend.container)
+        if uploads and pool.find_substitute() is None and not self._has_address(backend.container):
+            # A container that is about to stop finishes only the requests that it has received.
+            for upload in uploads:
+                upload.forward()
+            asyncio.get_running_loop().call_later(_HANDOVER_SECONDS, pool.retire)
+        else:
+            pool.retire()
+
+    def _find_substitute(self, removed: Container) -> ContainerPool | None:
+        """Return a working container that gateways would give the same requests."""
+        for backend in self._backends.values():
+            container = backend.container
+            is_ready = backend.connections.up and not container.starting and not container.http2
+            if is_ready and _ROLE(container) == _ROLE(removed):
+                return backend.connections
+        return None
+
+    def _has_address(self, removed: Container) -> bool:
+        """Return whether a current container has the address of a removed one."""
+        return any(other.container.address == removed.address for other in self._backends.values())
 
     # ---- publishing ----
 

@@ -10,6 +10,7 @@ from functools import lru_cache
 from typing import Final
 
 from smartgw_hosts.containers.model import Container
+from smartgw_hosts.http.heads import RequestHead
 from smartgw_hosts.pinned_tls import unverified_tls
 from smartgw_hosts.protocol.addresses import Address
 from smartgw_hosts.protocol.messages import APP_UNHEALTHY
@@ -56,7 +57,11 @@ def _has_alt_name(transport: asyncio.Transport, wanted: Collection[tuple[str, st
 
 
 class ContainerPool(AppPool):
-    """A pool for one container, which is not `up` until it has passed its first check."""
+    """A pool for one container, which is not `up` until it has passed its first check.
+
+    Attributes:
+        find_substitute: returns the pool that takes over a removed container's uploads, if any.
+    """
 
     def __init__(self, container: Container) -> None:
         host, port = container.address
@@ -68,6 +73,7 @@ class ContainerPool(AppPool):
         super().__init__(host, port, http2=container.http2, provider=provider)
         self.up = False
         self.fails_fast = True
+        self.find_substitute: Callable[[], AppPool | None] | None = None
         self._source = container.source
         self._down_since = time.monotonic()
         self._was_up = False
@@ -83,6 +89,10 @@ class ContainerPool(AppPool):
             )
             self._server_name = tls.server_name or host
             self._alt_names = tls.alt_names
+
+    def for_request(self, request: RequestHead) -> AppPool:
+        substitute = None if self.find_substitute is None else self.find_substitute()
+        return substitute or self
 
     async def watch(self) -> None:
         """Run the health check, or else probe the container only while it is down.

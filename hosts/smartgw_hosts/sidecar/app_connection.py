@@ -6,6 +6,7 @@ import re
 import ssl
 import time
 from collections.abc import Callable
+from functools import partial
 from typing import Final, Protocol, cast
 
 from smartgw_hosts import system
@@ -26,6 +27,7 @@ from smartgw_hosts.http.heads import (
     parse_response,
 )
 from smartgw_hosts.http.reader import SizedReader
+from smartgw_hosts.http.relay import reset
 from smartgw_hosts.http.syntax import repair_headers
 from smartgw_hosts.http.tls import TlsLayer
 from smartgw_hosts.http.writer import UNBUFFERED, unread
@@ -34,10 +36,19 @@ from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.sidecar.checks import HOST_REJECTIONS
 from smartgw_hosts.sidecar.provider import Provider, blank_out
 from smartgw_hosts.sidecar.replies import LOCAL_REPLY_HEADER
+from smartgw_hosts.sidecar.spool import Spool
 from smartgw_hosts.write_guard import SAFE_METHODS
 
 MAX_HEADS_PER_ITERATION: Final = 16
 """Maximum number of 1xx heads that are processed at once."""
+APP_STALL_SECONDS: Final = 20.0
+"""How long an app may read nothing of a request that it has answered, or whose visitor has left."""
+VISITOR_STALL_SECONDS: Final = 3.0
+"""How long a visitor may send nothing of a request that the app has accepted. It may be waiting
+for the response.
+"""
+_PROGRESS_CHECK_SECONDS: Final = 0.1
+_SPOOL_READ_BYTES: Final = 262_144
 
 _EVENT_STREAM: Final = re.compile(rb"\r\ncontent-type:[ \t]*text/event-stream", re.IGNORECASE)
 
@@ -147,7 +158,15 @@ class AppConnection(asyncio.Protocol):
         self._fd = -1
         self._budgeted = False
         self._is_readable: Callable[[], object] | None = None
-        self._on_lost: tuple[Callable[[], None], ...] = ()
+        self._is_full = False  # the app is applying back-pressure
+        self._spool: Spool | None = None  # the part of the body that waits for the app
+        self._trailers: list[bytes] | None = None  # the end of the request, if it follows the spool
+        self._body_to_come = 0  # bytes that the client has announced, and not passed on yet
+        self._awaits_continue = False
+        self._is_accepted = False  # the response has a 2xx status
+        self._withheld: Callable[[], None] | None = None  # delivers the last part of the response
+        self._is_finishing = False  # no client is left, and the rest of the request is being sent
+        self._timer: asyncio.Handle | None = None
 
     @property
     def alive(self) -> bool:
@@ -161,7 +180,7 @@ class AppConnection(asyncio.Protocol):
             self._is_readable = system.readable_check(self._fd)
         return not self._is_readable()
 
-    def send_request(self, client: Client, request: RequestHead, head: bytes) -> None:
+    def send_request(self, client: Client | None, request: RequestHead, head: bytes) -> None:
         """Send a request head. The response goes to `client`."""
         self._client = client
         self._request = request
@@ -174,10 +193,45 @@ class AppConnection(asyncio.Protocol):
         provider = self._pool.provider
         self._salt = range(0) if provider is None else provider.omitted_salt(request)
         self._body_sent = 0
+        self._body_to_come = request.length
+        self._awaits_continue = request.expect
         self._write(head if provider is None else provider.rewrite_request(head, time.monotonic()))
 
     def send_body(self, payload: bytes) -> None:
         """Send a part of the request body."""
+        self._body_to_come -= len(payload)
+        self._awaits_continue = False
+        if self._spool is None:
+            self._write_body(payload)
+        else:
+            self._spool.append(payload)
+
+    def send_spool(self, spool: Spool) -> None:
+        """Send the start of the request body as fast as the app reads it, and close `spool`."""
+        self._body_to_come -= spool.size
+        self._spool = spool
+        self._write_spool()
+
+    def _write_spool(self) -> None:
+        spool = self._spool
+        if spool is None:
+            return
+        try:
+            while spool.size and not self._is_full and not self.transport.is_closing():
+                self._write_body(spool.read(_SPOOL_READ_BYTES))
+        except OSError as error:
+            _log_limited(
+                logging.WARNING, "spool", f"cannot read an upload's temporary file: {error}"
+            )
+            reset(self.transport)
+        if not spool.size or self.transport.is_closing():
+            spool.close()
+            self._spool = None
+            trailers, self._trailers = self._trailers, None
+            if trailers is not None:
+                self.send_end(trailers)
+
+    def _write_body(self, payload: bytes) -> None:
         if payload and self._request is not None:
             if self._body_sent < self._salt.stop:
                 payload = blank_out(payload, self._body_sent, self._salt)
@@ -187,7 +241,11 @@ class AppConnection(asyncio.Protocol):
 
     def send_end(self, trailers: list[bytes]) -> None:
         """End the request body."""
-        if self._request is not None and self._request.length == CHUNKED:
+        if self._withheld is not None:
+            self._call_later(0.0, self._deliver_withheld)
+        if self._spool is not None:
+            self._trailers = trailers
+        elif self._request is not None and self._request.length == CHUNKED:
             self._write(last_chunk(forwardable_trailers(trailers)))
 
     def _write(self, data: bytes) -> None:
@@ -198,25 +256,53 @@ class AppConnection(asyncio.Protocol):
     def release(self, *, clean: bool) -> None:
         """Detach the client, and pool the connection if the exchange was `clean` and complete."""
         self._client = None
-        flushed = not self.transport.is_closing() and self.transport.get_write_buffer_size() == 0
-        if clean and self.reusable and flushed and not self._private:
+        self._withheld = None
+        if not clean or self.transport.is_closing():
+            self.transport.abort()
+        elif self._spool is not None or self.transport.get_write_buffer_size():
+            # An app may acknowledge a request first, and read its body afterward.
+            self._finish_request(self.transport.close)
+        elif self.reusable and not self._private:
             if self._paused:
                 self.hold(False)
             self._pool.keep(self)
         else:
             self.transport.abort()
 
-    @property
-    def has_unsent_data(self) -> bool:
-        """Whether a part of the request is still waiting for the app to read it."""
-        return not self.transport.is_closing() and self.transport.get_write_buffer_size() > 0
+    def break_off(self) -> None:
+        """End an incomplete request once the app has what there is of it.
 
-    def close_when_sent(self, timeout: float, on_closed: Callable[[], None]) -> None:
-        """Detach the client, and give the app `timeout` seconds to read the rest of the request."""
-        self._client = None
-        timer = asyncio.get_running_loop().call_later(timeout, self.transport.abort)
-        self._on_lost = (timer.cancel, on_closed)
-        self.transport.close()
+        It ends with a reset, because many WSGI apps take a short body for a complete one otherwise.
+        """
+        self._finish_request(partial(reset, self.transport))
+
+    def _finish_request(self, close: Callable[[], None]) -> None:
+        if not self.transport.is_closing():
+            self._is_finishing = True
+            self.transport.pause_reading()
+            check = partial(self._close_if_sent, close, -1, 0.0)
+            self._call_later(_PROGRESS_CHECK_SECONDS, check)
+
+    def _close_if_sent(self, close: Callable[[], None], unsent_before: int, since: float) -> None:
+        if self.transport.is_closing():
+            return
+        unsent = self.transport.get_write_buffer_size() + system.unacknowledged_bytes(self._fd)
+        unsent += 0 if self._spool is None else self._spool.size
+        now = time.monotonic()
+        if unsent != unsent_before:
+            since = now
+        if not unsent:
+            close()
+        elif now - since >= APP_STALL_SECONDS:
+            reset(self.transport)
+        else:
+            check = partial(self._close_if_sent, close, unsent, since)
+            self._call_later(_PROGRESS_CHECK_SECONDS, check)
+
+    def _call_later(self, delay: float, callback: Callable[[], None]) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer = asyncio.get_running_loop().call_later(delay, callback)
 
     def limit_reads(self, budget: BufferBudget) -> None:
         """Read in small parts whenever `budget` is tight. Call this before `send_request`."""
@@ -260,6 +346,9 @@ class AppConnection(asyncio.Protocol):
         self._pool.opened(self)
 
     def data_received(self, data: bytes) -> None:
+        if self._withheld is not None:
+            self._keep_alive = False
+            return
         if self._client is None or self.reusable:
             # An unsolicited response would be mistaken for the response to the next request.
             self.reusable = False
@@ -337,7 +426,10 @@ class AppConnection(asyncio.Protocol):
             return False
         if response.status in HOST_REJECTIONS:
             self._pool.suspect_host_header(self._request.authority.decode("latin-1"))
-        if response.status >= 200:
+        if response.status == 100:
+            self._awaits_continue = False
+        elif response.status >= 200:
+            self._is_accepted = response.status < 300
             self._pool.last_answered = self._number
             self._body = body_parser(response.length)
             self._until_close = response.length == UNTIL_CLOSE
@@ -346,6 +438,9 @@ class AppConnection(asyncio.Protocol):
             # would fail a request that is sent at that moment.
             if response.length == CHUNKED and _EVENT_STREAM.search(raw) is not None:
                 self._keep_alive = False
+            if response.length == 0 and self._is_early():
+                self._withhold(partial(self._client.on_head, raw, response))
+                return False
         self._client.on_head(raw, response)
         if self._client is not None and self._body is not None and self._body.done:
             self._end()
@@ -357,11 +452,45 @@ class AppConnection(asyncio.Protocol):
         body = self._body
         payload, end = body.feed_batch(self._input, self._offset)
         self._consume(end)
-        if payload:
-            self._client.on_body(payload)
+        if body.done and self._is_early():
+            self._withhold(partial(self._deliver_body, payload))
+            return True
+        self._deliver_body(payload)
         if body.done:
             self._end()
         return body.done or not self._input
+
+    def _deliver_body(self, payload: bytes) -> None:
+        if payload and self._client is not None:
+            self._client.on_body(payload)
+
+    def _is_early(self) -> bool:
+        """Return whether the app has accepted a request whose announced body is still arriving."""
+        return self._body_to_come > 0 and self._is_accepted and not self._awaits_continue
+
+    def _withhold(self, deliver: Callable[[], None]) -> None:
+        """Delay the last part of a response, after which gateways send no more of the request."""
+        self._withheld = deliver
+        self._keep_alive = self._keep_alive and not self._input
+        self._consume(len(self._input))
+        self._deliver_if_stalled(-1, 0.0)
+
+    def _deliver_if_stalled(self, to_come_before: int, since: float) -> None:
+        now = time.monotonic()
+        if self._body_to_come != to_come_before:
+            since = now
+        if now - since >= (APP_STALL_SECONDS if self._is_full else VISITOR_STALL_SECONDS):
+            self._deliver_withheld()
+        else:
+            check = partial(self._deliver_if_stalled, self._body_to_come, since)
+            self._call_later(_PROGRESS_CHECK_SECONDS, check)
+
+    def _deliver_withheld(self) -> None:
+        deliver, self._withheld = self._withheld, None
+        if deliver is not None:
+            deliver()
+            if self._client is not None:
+                self._end()
 
     def _end(self) -> None:
         assert self._client is not None
@@ -379,9 +508,15 @@ class AppConnection(asyncio.Protocol):
         if client is not None:
             client.on_error(error, detail)
 
-    def eof_received(self) -> None:
+    def eof_received(self) -> bool:
+        """Close the connection, unless the app has answered and may still read the request."""
+        if self._withheld is not None:
+            self._keep_alive = False
+            return True
         self._closed(None, at_eof=True)
-        self.transport.abort()
+        if not self._is_finishing:
+            self.transport.abort()
+        return self._is_finishing
 
     def connection_lost(self, exc: Exception | None) -> None:
         # After a failed write, an early response such as a 413 may still be unread. With
@@ -391,13 +526,18 @@ class AppConnection(asyncio.Protocol):
             self.data_received(leftover)
         self._closed(exc, at_eof=False)
         self._pool.lost(self)
-        for callback in self._on_lost:
-            callback()
+        if self._spool is not None:
+            self._spool.close()
+            self._spool = None
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
 
     def _closed(self, exc: Exception | None, *, at_eof: bool) -> None:
         # TLS reports close_notify together with the last data, even while reading is paused.
         while self._read_scheduled:
             self._resume_read()
+        self._deliver_withheld()
         client, self._client = self._client, None
         self.reusable = False
         if client is None:
@@ -420,9 +560,12 @@ class AppConnection(asyncio.Protocol):
         return is_read and isinstance(exc, ConnectionResetError) and not self._received_data
 
     def pause_writing(self) -> None:
+        self._is_full = True
         if self._client is not None:
             self._client.on_app_full(True)
 
     def resume_writing(self) -> None:
-        if self._client is not None:
+        self._is_full = False
+        self._write_spool()
+        if self._client is not None and not self._is_full:
             self._client.on_app_full(False)

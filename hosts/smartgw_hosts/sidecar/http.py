@@ -207,6 +207,8 @@ class HttpConnection(SidecarConnection):
     def connection_lost(self, exc: Exception | None) -> None:
         self._writing = Writing.CLOSED
         self._consume(len(self._input))
+        if exc is not None:
+            self._abandon_upload()
         self._drop_app()
         self._registry.lost(self)
 
@@ -217,6 +219,7 @@ class HttpConnection(SidecarConnection):
         """
         self._writing = Writing.CLOSED
         self.deadline = time.monotonic() + FLUSH_TIMEOUT
+        self._abandon_upload()
         self._drop_app()
 
     def expire(self) -> None:
@@ -366,7 +369,8 @@ class HttpConnection(SidecarConnection):
         self._update_deadline()
         pool = self._registry.pool.for_request(request)
         if request.length:
-            self._upload = self._registry.uploads.begin(pool, request, raw)
+            head = _request_to_app(raw, request)
+            self._upload = self._registry.uploads.begin(pool, request, head, self._forward_upload)
         if self._upload is None:
             self._forward(pool)
         else:
@@ -406,12 +410,23 @@ class HttpConnection(SidecarConnection):
     def _collect(self, upload: Upload) -> bool:
         payload, end = self._body.feed_batch(self._input, self._offset)
         self._consume(end)
-        has_room = upload.add(payload)
-        if self._body.done or not has_room:
-            upload.is_collecting = False
-            self._update_deadline()
-            self._forward(upload.pool)
-        return self._request is not None
+        if self._body.done:
+            upload.end(payload, self._body.trailers)
+        else:
+            if self._input:
+                self._advance_soon()
+            upload.add(payload)
+        return self._request is not None and self._scheduled is None
+
+    def _forward_upload(self) -> None:
+        assert self._upload is not None
+        self._update_deadline()
+        self._forward(self._upload.pool)
+
+    def _abandon_upload(self) -> None:
+        upload, self._upload = self._upload, None
+        if upload is not None:
+            upload.abandon()
 
     def _body_progress(self) -> None:
         """Finish the request if its body has ended."""
@@ -450,10 +465,12 @@ class HttpConnection(SidecarConnection):
 
     def _send_to_app(self, app: AppConnection) -> None:
         assert self._request is not None
-        app.send_request(self, self._request, _request_to_app(self._raw_head, self._request))
+        upload, self._upload = self._upload, None
+        if upload is None:
+            app.send_request(self, self._request, _request_to_app(self._raw_head, self._request))
+        else:
+            upload.send_to(app, self)
         self._app = app  # only now, so that no later part of the body overtakes the collected one
-        if self._upload is not None:
-            self._upload.send_to(app)
         if self._client_full:
             app.hold(True)
         if self._reading is Reading.BODY and self._body.done:
@@ -490,8 +507,6 @@ class HttpConnection(SidecarConnection):
 
     def on_app_full(self, full: bool) -> None:
         self._app_full = full
-        if not full and self._upload is not None:
-            self._upload.release()
         self._update_deadline()
         self._advance()
 
@@ -604,11 +619,6 @@ class HttpConnection(SidecarConnection):
             self._advance_soon()
 
     def _next_request(self) -> None:
-        if self._upload is not None and self._app is not None and self._app.has_unsent_data:
-            # An app may acknowledge a request first, and read its collected body afterward.
-            self._app.close_when_sent(FLUSH_TIMEOUT, self._upload.release)
-            self._app = None
-            self._upload = None
         self._drop_app(clean=True)
         self._request = None
         self._reading = Reading.HEAD

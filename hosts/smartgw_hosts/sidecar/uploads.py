@@ -7,54 +7,96 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-from smartgw_hosts.http.heads import RequestHead
-from smartgw_hosts.sidecar.app_connection import AppConnection
+from smartgw_hosts.http.heads import CHUNKED, RequestHead
+from smartgw_hosts.sidecar.app_connection import AppConnection, Client
+from smartgw_hosts.sidecar.spool import Spool, SpoolSpace
 from smartgw_hosts.sidecar.upstream import DOWN_PROBE_INTERVAL, AppPool
 
 MAX_UPLOAD_BYTES: Final = 16 << 20
 BUDGET_BYTES: Final = 64 << 20
+DISK_BUDGET_BYTES: Final = 1 << 30
+CHUNKED_SECONDS: Final = 1.0
+"""A chunked body that stays open for longer may be a stream, whose sender waits for answers."""
+STALE_SECONDS: Final = 10.0
+"""After this much silence, a visitor may have sent an upload again over another connection."""
 RESTART_WAIT_SECONDS: Final = 10.0
 """How long an upload that its gateway cannot send again waits for a restarting app."""
 _SLOW_SECONDS: Final = 1.0
 _RESENDABLE_BYTES: Final = 65_536
 """A gateway keeps a copy of a body up to this size."""
-_GRPC: Final = re.compile(rb"\r\ncontent-type:[ \t]*application/grpc", re.IGNORECASE)
+_STREAMED: Final = re.compile(
+    rb"\r\n(?:content-type:[ \t]*application/grpc"
+    # Resumable uploads: tus, the IETF's drafts, Google's protocol, and parts with a byte range.
+    rb"|(?:tus-resumable|upload-(?:offset|complete|incomplete)|x-goog-upload-command|content-range):)",
+    re.IGNORECASE,
+)
+_CODING_LINE: Final = re.compile(rb"\r\ntransfer-encoding:[^\r]*", re.IGNORECASE)
 
 
-class UploadBudget:
-    """The memory for a host's uploads. Only received bytes count, as declaring a size is free."""
+class UploadBudget(SpoolSpace):
+    """A host's uploads, and the room that they share.
+
+    Attributes:
+        collecting: the uploads that have not been forwarded, each with the function that does so.
+        deliveries: the tasks that take abandoned uploads to the app.
+    """
 
     def __init__(self) -> None:
-        self.free = BUDGET_BYTES
+        super().__init__(BUDGET_BYTES, DISK_BUDGET_BYTES)
+        self.collecting: dict[Upload, Callable[[], None]] = {}
+        self.deliveries: set[asyncio.Task[AppConnection]] = set()
 
-    def begin(self, pool: AppPool, request: RequestHead, head: bytes) -> Upload | None:
-        """Return the upload that collects a request's body, or None if the body is streamed."""
-        if not 0 < request.length <= MAX_UPLOAD_BYTES:
+    def begin(
+        self, pool: AppPool, request: RequestHead, head: bytes, forward: Callable[[], None]
+    ) -> Upload | None:
+        """Return the upload that collects a request's body, or None if the body is streamed.
+
+        Args:
+            head: the request head for the app.
+            forward: called once, when the request must go to the app.
+        """
+        if request.length != CHUNKED and not 0 < request.length <= MAX_UPLOAD_BYTES:
             return None
         # A prompt refusal lets the gateway try another host.
-        if not pool.up or request.upgrade or _GRPC.search(head):
+        if not pool.up or request.upgrade or _STREAMED.search(head):
             return None
-        return Upload(self, pool, request)
+        upload = Upload(self, pool, request, head)
+        self.collecting[upload] = forward
+        return upload
+
+    def collecting_for(self, pool: AppPool) -> list[Upload]:
+        """Return the uploads that are being collected for a pool."""
+        return [upload for upload in self.collecting if upload.pool is pool]
 
 
 class Upload:
-    """The collected part of a request body. Call `release` when the app has read it, or never will.
+    """A request whose body is being collected. It ends with `send_to`, `abandon` or `release`."""
 
-    Attributes:
-        pool: where the request goes.
-        is_collecting: the request has not been forwarded yet.
-    """
-
-    def __init__(self, budget: UploadBudget, pool: AppPool, request: RequestHead) -> None:
-        self.pool = pool
-        self.is_collecting = True
+    def __init__(
+        self, budget: UploadBudget, pool: AppPool, request: RequestHead, head: bytes
+    ) -> None:
         self._budget = budget
+        self._pool = pool
+        self._request = request
+        self._head = head
         self._is_invited = request.expect  # by a 100 response, after which no gateway retries
-        self._length = request.length
-        self._began_at = time.monotonic()
-        self._body = bytearray()
-        self._charged = 0
+        self._began_at = self._received_at = time.monotonic()
+        self._spool = Spool(budget)
+        self._is_complete = False
         self._probe: asyncio.Task[AppConnection] | None = None
+        self._timer: asyncio.TimerHandle | None = None
+        if request.length == CHUNKED:
+            self._timer = asyncio.get_running_loop().call_later(CHUNKED_SECONDS, self.forward)
+
+    @property
+    def is_collecting(self) -> bool:
+        """Whether the request has not been forwarded yet."""
+        return self in self._budget.collecting
+
+    @property
+    def pool(self) -> AppPool:
+        """Where the request goes, which changes if its container is replaced."""
+        return self._pool.for_request(self._request)
 
     def check_app(self, on_result: Callable[[bool], None]) -> None:
         """Report whether to go on collecting, unless the upload is forwarded or released first.
@@ -62,12 +104,12 @@ class Upload:
         A quiet app may have stopped unnoticed, and a gateway can take a large or invited upload to
         another host only if the refusal comes at its start.
         """
-        is_resendable = not self._is_invited and self._length <= _RESENDABLE_BYTES
+        is_resendable = not self._is_invited and 0 < self._request.length <= _RESENDABLE_BYTES
         # An open connection shows that the app runs, and a TLS handshake is too costly for this.
-        if is_resendable or self.pool.in_use or self.pool.tls is not None:
+        if is_resendable or self._pool.in_use or self._pool.tls is not None:
             on_result(True)
         else:
-            self._probe = asyncio.create_task(self.pool.connect())
+            self._probe = asyncio.create_task(self._pool.connect())
             self._probe.add_done_callback(partial(self._on_probed, on_result))
 
     def _on_probed(
@@ -79,28 +121,50 @@ class Upload:
         if is_up:
             probe.result().release(clean=False)  # an idle connection would occupy a worker
         if self.is_collecting:
-            on_result(is_up or self._charged > _RESENDABLE_BYTES)
+            on_result(is_up or self._spool.size > _RESENDABLE_BYTES)
 
-    def add(self, payload: bytes) -> bool:
-        """Keep a part of the body. Return False if the request must be forwarded without the rest.
+    def add(self, payload: bytes) -> None:
+        """Keep a part of the body. Without room for more, forward the request as it is."""
+        self._received_at = time.monotonic()
+        self._spool.append(payload)
+        if self._spool.size > MAX_UPLOAD_BYTES or not self._spool.make_room():
+            self.forward()
 
-        No upload holds more than it leaves free, so large uploads leave room for smaller ones.
-        """
-        self._body += payload
-        self._charged += len(payload)
-        self._budget.free -= len(payload)
-        return self._charged <= self._budget.free
+    def end(self, payload: bytes, trailers: list[bytes]) -> None:
+        """Add the last part of the body, and forward the request."""
+        self._spool.append(payload)
+        self._is_complete = True
+        request = self._request
+        # Many WSGI apps take a body without a length for an empty one. Trailers need chunks.
+        if request.length == CHUNKED and not trailers:
+            self._request = request.copy(
+                request.method, request.target, request.authority, request.lines
+            )
+            self._request.length = self._spool.size
+            self._head = _CODING_LINE.sub(b"\r\nContent-Length: %d" % self._spool.size, self._head)
+        self.forward()
+
+    def forward(self) -> None:
+        """Stop collecting. The rest of the body is streamed."""
+        if (forward := self._stop_collecting()) is not None:
+            forward()
+
+    def _stop_collecting(self) -> Callable[[], None] | None:
+        if self._timer is not None:
+            self._timer.cancel()
+        return self._budget.collecting.pop(self, None)
 
     async def connect(self) -> AppConnection:
         """Open a connection to the app. Raises OSError."""
         was_slow = time.monotonic() - self._began_at > _SLOW_SECONDS
-        if not (self._is_invited or (was_slow and self._charged > _RESENDABLE_BYTES)):
+        if not (self._is_invited or (was_slow and self._spool.size > _RESENDABLE_BYTES)):
             return await self.pool.connect()
         # The app may have restarted or become busy meanwhile, and a refusal would lose the upload.
         deadline = time.monotonic() + RESTART_WAIT_SECONDS
         while True:
+            pool = self.pool
             try:
-                _, connection = await self.pool.dial(lambda: AppConnection(self.pool))
+                _, connection = await pool.dial(partial(AppConnection, pool))
             except OSError:
                 if time.monotonic() >= deadline:
                     raise
@@ -108,17 +172,37 @@ class Upload:
             else:
                 return connection
 
-    def send_to(self, app: AppConnection) -> None:
-        """Send what was collected. It stays charged while it waits for a busy app."""
-        body, self._body = bytes(self._body), bytearray()
-        app.send_body(body)
-        if app.transport.is_closing() or not app.transport.get_write_buffer_size():
+    def send_to(self, app: AppConnection, client: Client | None) -> None:
+        """Send the head and what was collected. The response goes to `client`."""
+        app.send_request(client, self._request, self._head)
+        app.send_spool(self._spool)
+
+    def abandon(self) -> None:
+        """Give the app what has arrived from a visitor who has left, so that it can resume there.
+
+        After a long silence, that could overwrite what the visitor has sent again in the meantime.
+        A complete request is canceled, like any other.
+        """
+        is_recent = time.monotonic() - self._received_at < STALE_SECONDS
+        if self._is_complete or not (self._spool.size and is_recent):
             self.release()
+            return
+        self._stop_collecting()
+        delivery = asyncio.create_task(self.pool.connect())
+        self._budget.deliveries.add(delivery)
+        delivery.add_done_callback(self._deliver_abandoned)
+
+    def _deliver_abandoned(self, delivery: asyncio.Task[AppConnection]) -> None:
+        self._budget.deliveries.discard(delivery)
+        if delivery.cancelled() or delivery.exception() is not None:
+            self.release()
+        else:
+            self.send_to(delivery.result(), None)
+            delivery.result().break_off()
 
     def release(self) -> None:
-        """Return the memory to the budget."""
-        self.is_collecting = False
+        """Discard the request."""
+        self._stop_collecting()
         if self._probe is not None:
             self._probe.cancel()
-        self._budget.free += self._charged
-        self._charged = 0
+        self._spool.close()

@@ -509,9 +509,8 @@ class TunneledRequest:
         else:
             self._app_head = head
             pool = pool.for_request(request)
-            # A container that is being replaced waits only for the requests that it has received.
-            if not done and not self.container:
-                self._upload = self._owner.uploads.begin(pool, request, head)
+            if not done:
+                self._upload = self._owner.uploads.begin(pool, request, head, self._forward_upload)
         if done:
             self._tunnel.ready.append((self, pool))
         elif self._upload is None:
@@ -529,9 +528,9 @@ class TunneledRequest:
             self.on_headers(((b":status", b"100"),), False)
             self._request.expect = False  # so that the app's own 100 is dropped
 
-    def _forward_upload(self, upload: Upload) -> None:
-        upload.is_collecting = False
-        self.forward(upload.pool)
+    def _forward_upload(self) -> None:
+        assert self._upload is not None
+        self.forward(self._upload.pool)
 
     def forward(self, pool: AppPool | Http2AppPool) -> None:
         """Send the request over an idle connection, or else over a new one."""
@@ -555,8 +554,10 @@ class TunneledRequest:
             self._app.send_body(payload)
         elif self._connecting is not None:
             self._pending.append(payload)
-        elif self._upload is not None and not self._upload.add(payload):
-            self._forward_upload(self._upload)
+        elif self._upload is not None and done:
+            self._upload.end(payload, [])
+        elif self._upload is not None:
+            self._upload.add(payload)
         self._tunnel.consume(self, len(payload))
         if done:
             self.take_end([])
@@ -581,7 +582,7 @@ class TunneledRequest:
             if self._app is not None:
                 self._app.send_end(trailers)
             elif self._upload is not None and self._upload.is_collecting:
-                self._forward_upload(self._upload)
+                self._upload.end(b"", trailers)
 
     def _handle_replica_list(self, body: bytes) -> None:
         try:
@@ -626,6 +627,9 @@ class TunneledRequest:
         relay, self._relay = self._relay, None
         if relay is not None:
             relay.connection_lost(None)
+        if self._upload is not None and not self._tunnel.transport.is_closing():
+            self._upload.abandon()
+            self._upload = None
         self._drop_app(clean=False)
         self._window.close()
 
@@ -680,11 +684,13 @@ class TunneledRequest:
         self.paused = False  # until the pending data fills the connection
         if isinstance(app, AppConnection):
             app.limit_reads(self._owner.windows.unsent)
-        app.send_request(self, self._request, self._app_head)
+        upload, self._upload = self._upload, None
+        if upload is None:
+            app.send_request(self, self._request, self._app_head)
+        else:
+            upload.send_to(app, self)
         if self._blocked:
             app.hold(True)
-        if self._upload is not None:
-            self._upload.send_to(app)
         pending, self._pending = self._pending, []
         for payload in pending:
             app.send_body(payload)
@@ -798,8 +804,6 @@ class TunneledRequest:
         if full:
             self.paused = True
         else:
-            if self._upload is not None:
-                self._upload.release()
             self._tunnel.resume(self)
 
     def _send_local_reply(self, status: int, body: bytes, *lines: bytes) -> None:

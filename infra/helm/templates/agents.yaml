@@ -84,6 +84,7 @@ spec:
           volumeMounts:
             - { name: token, mountPath: /token, readOnly: true }
             - { name: state, mountPath: /state }
+            - { name: uploads, mountPath: /tmp }
       volumes:
         # Listing the key makes the kubelet wait for the token before it starts the pod.
         - name: token
@@ -92,6 +93,9 @@ spec:
             items: [{ key: token, path: token }]
         - name: state
           emptyDir: { medium: Memory, sizeLimit: 1Mi }
+        # Uploads that do not fit in memory take at most 1 GiB.
+        - name: uploads
+          emptyDir: { sizeLimit: 2Gi }
 {{- if .Values.agent.externalNetworks }}
 ---
 # Tells the agents which nodes have one, so that they can divide the other endpoints among them.

@@ -75,7 +75,7 @@ def test_first_byte_timeout(gateway: Gateway) -> None:
         assert client.closed()
 
 
-# Hosts stream both of these bodies, so the app has the request when it stalls.
+# Hosts stream the first of these bodies, and the second after a moment.
 @pytest.mark.parametrize(
     "framing", [f"Content-Length: {MAX_UPLOAD_BYTES + 1}", "Transfer-Encoding: chunked"]
 )

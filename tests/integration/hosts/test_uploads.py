@@ -1,16 +1,31 @@
 """A sidecar collects uploads before they reach the app."""
 
 import contextlib
+import errno
+import io
+import queue
+import random
+import select
+import shutil
+import socket
+import tempfile
+import threading
 from collections.abc import Iterator
+from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
-from smartgw_hosts.sidecar import uploads
+from smartgw_hosts.http.chunked import chunk, last_chunk
+from smartgw_hosts.sidecar import spool, uploads
+from smartgw_hosts.sidecar.app_connection import APP_STALL_SECONDS
 from tests.support.apps.upstreams import per_request
 from tests.support.gateways.gateway import wait_until
 from tests.support.hosts.sidecar_client import GET, app_with_sidecar
+from tests.support.processes.servers import WAIT_TIMEOUT
 
-BODY = bytes(range(256)) * 400
+BODY = random.Random(1).randbytes(102_400)
+CHUNKED_HEAD = b"PUT / HTTP/1.1\r\nHost: s\r\nTransfer-Encoding: chunked\r\n\r\n"
 
 
 def head(length: int = len(BODY), *lines: str) -> bytes:
@@ -26,12 +41,12 @@ def echo(connection, request) -> None:
 
 
 @contextlib.contextmanager
-def serving() -> Iterator[tuple]:
-    with app_with_sidecar(per_request(echo)) as (app, running), running.connect() as client:
+def serving(behavior=echo) -> Iterator[tuple]:
+    with app_with_sidecar(per_request(behavior)) as (app, running), running.connect() as client:
         budget = running.sidecar.uploads
         free = budget.free
         yield app, running, client, lambda: free - budget.free
-        wait_until(lambda: budget.free == free)
+        wait_until(lambda: (budget.free, budget.on_disk, budget.files) == (free, 0, 0))
 
 
 @pytest.mark.parametrize("expects", [False, True])
@@ -59,26 +74,130 @@ def test_a_small_body_that_stalls_is_collected_too() -> None:
         assert client.read_response().body == b"abcd"
 
 
-def test_declared_sizes_cost_nothing_and_an_abandoned_upload_reaches_no_app() -> None:
+def test_declared_sizes_cost_nothing() -> None:
     with serving() as (app, running, _, used), contextlib.ExitStack() as visitors:
         for _ in range(20):
             visitor = visitors.enter_context(running.connect())
             visitor.send(head(uploads.MAX_UPLOAD_BYTES) + b"x")
         wait_until(lambda: used() == 20)
-        visitors.close()
-        wait_until(lambda: used() == 0)
         assert app.requests == []
 
 
-def test_an_upload_beyond_the_budget_is_streamed(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("leave", ["close", "reset"])
+def test_the_app_gets_the_start_of_an_abandoned_upload_and_then_an_error(leave: str) -> None:
+    start = BODY * 80  # more than the sockets can buffer
+    received = queue.SimpleQueue()
+
+    def read(connection, request) -> None:
+        try:
+            connection.read_body(request)
+        except ConnectionResetError:
+            received.put(connection.buffer == start)
+            raise
+
+    with serving(read) as (_, _, client, used):
+        client.send(head(len(start) + 1) + start)
+        wait_until(lambda: used() == len(start))
+        getattr(client, leave)()
+        assert received.get(timeout=WAIT_TIMEOUT)
+
+
+def test_an_upload_that_went_silent_does_not_overwrite_its_repetition(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    with serving() as (app, running, client, used):
+        monkeypatch.setattr(uploads, "time", running.clock)
+        client.send(head() + BODY[:-1])
+        wait_until(lambda: used() == len(BODY) - 1)
+        running.advance_clock(uploads.STALE_SECONDS)
+        with running.connect() as again:
+            again.send(head() + BODY)
+            assert again.read_response().body == BODY
+        client.close()
+        wait_until(lambda: used() == 0)
+        assert [request.complete for request in app.requests] == [True]
+
+
+@pytest.fixture
+def little_memory(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(uploads, "BUDGET_BYTES", 10_000)
-    with serving() as (app, _, client, used):
-        client.send(head() + BODY[:4_000])
-        wait_until(lambda: used() == 4_000)
-        client.send(BODY[4_000:6_000])
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+
+
+@pytest.mark.usefixtures("little_memory")
+def test_uploads_beyond_the_memory_wait_in_files(tmp_path: Path) -> None:
+    body = BODY * 80
+    with serving() as (app, running, _, used), contextlib.ExitStack() as stack:
+        visitors = [stack.enter_context(running.connect()) for _ in range(3)]
+        for visitor in visitors:
+            visitor.send(head(len(body)) + body[:-1])
+        wait_until(lambda: running.sidecar.uploads.on_disk == 3 * (len(body) - 1))
+        assert (app.requests, used(), list(tmp_path.iterdir())) == ([], 0, [])
+        for visitor in visitors:
+            visitor.send(body[-1:])
+            is_intact = visitor.read_response().body == body
+            assert is_intact
+
+
+class SmallFile(io.BytesIO):
+    """A file on a disk that fills up in the middle of a write."""
+
+    def write(self, data) -> int:
+        if (room := 30_000 - self.tell()) == 0:
+            raise OSError(errno.ENOSPC, "No space left on device")
+        return super().write(data[:room])
+
+
+@pytest.mark.usefixtures("little_memory")
+@pytest.mark.parametrize(
+    ("module", "name", "value"),
+    [
+        (uploads, "DISK_BUDGET_BYTES", 60_000),
+        (spool, "MAX_FILES", 0),
+        (tempfile, "tempdir", "/nonexistent"),
+        (tempfile, "TemporaryFile", Mock(side_effect=OSError(errno.EROFS, "Read-only"))),
+        (tempfile, "TemporaryFile", lambda **_: SmallFile()),
+        (shutil, "disk_usage", lambda _: Mock(free=1 << 20)),
+    ],
+    ids=["too many bytes", "too many files", "no directory", "read-only", "full", "nearly full"],
+)
+@pytest.mark.parametrize("is_chunked", [False, True])
+def test_an_upload_without_room_on_disk_is_streamed(
+    monkeypatch: pytest.MonkeyPatch, module, name: str, value, is_chunked: bool
+) -> None:
+    monkeypatch.setattr(uploads, "CHUNKED_SECONDS", WAIT_TIMEOUT)
+    monkeypatch.setattr(module, name, value)
+    frame = chunk if is_chunked else bytes
+    with serving() as (app, running, client, _):
+        client.send(CHUNKED_HEAD if is_chunked else head(), frame(BODY[:20_000]))
+        wait_until(lambda: app.requests or running.sidecar.uploads.on_disk == 20_000)
+        client.send(frame(BODY[20_000:40_000]))
         wait_until(lambda: app.requests)
-        client.send(BODY[6_000:])
+        client.send(frame(BODY[40_000:]), last_chunk([]) if is_chunked else b"")
         assert client.read_response().body == BODY
+
+
+@pytest.mark.parametrize("body", [b"", b"my text", BODY], ids=len)
+def test_a_chunked_body_that_ends_at_once_gets_a_length(
+    monkeypatch: pytest.MonkeyPatch, body: bytes
+) -> None:
+    monkeypatch.setattr(uploads, "CHUNKED_SECONDS", WAIT_TIMEOUT)
+    chunks = [chunk(body[start : start + 5]) for start in range(0, len(body), 5)]
+    with serving() as (app, _, client, _):
+        client.send(CHUNKED_HEAD, *chunks, last_chunk([]), GET)
+        assert client.read_response().body == body
+        assert client.read_response().status == 200
+        assert app.requests[0].headers == [(b"Host", b"s"), (b"Content-Length", b"%d" % len(body))]
+
+
+def test_a_chunked_body_beyond_the_limit_is_streamed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(uploads, "CHUNKED_SECONDS", 2 * WAIT_TIMEOUT)
+    monkeypatch.setattr(uploads, "MAX_UPLOAD_BYTES", len(BODY) - 1)
+    with serving() as (app, _, client, _):
+        client.send(CHUNKED_HEAD, chunk(BODY))
+        wait_until(lambda: app.requests)
+        client.send(chunk(b"more"), last_chunk([]))
+        assert client.read_response().body == BODY + b"more"
 
 
 @pytest.mark.parametrize(
@@ -86,14 +205,62 @@ def test_an_upload_beyond_the_budget_is_streamed(monkeypatch: pytest.MonkeyPatch
     [
         head(uploads.MAX_UPLOAD_BYTES + 1),
         head(5_000, "Content-Type: application/grpc-web"),
-        b"PUT / HTTP/1.1\r\nHost: s\r\nTransfer-Encoding: chunked\r\n\r\n",
+        head(5_000, "Tus-Resumable: 1.0.0"),
+        head(5_000, "upload-offset: 0"),
+        head(5_000, "Upload-Complete: ?1"),
+        head(5_000, "X-Goog-Upload-Command: upload, finalize"),
+        head(5_000, "Content-Range: bytes 0-4999/9000"),
+        CHUNKED_HEAD,
     ],
-    ids=["large", "grpc", "chunked"],
+    ids=["large", "grpc", "tus", "offset", "ietf", "google", "range", "open"],
 )
 def test_other_bodies_are_streamed(start: bytes) -> None:
     with serving() as (app, _, client, _):
         client.send(start)
         wait_until(lambda: app.requests)
+
+
+@pytest.mark.parametrize("answer", [b"", b"queued"])
+@pytest.mark.parametrize("half_closes", [False, True])
+def test_an_early_acceptance_ends_after_a_streamed_body(answer: bytes, half_closes: bool) -> None:
+    """A gateway sends no more of a request once its response has ended."""
+    has_answered = threading.Event()
+
+    def accept(connection, request) -> None:
+        connection.reply(answer, "202 Accepted")
+        if half_closes:
+            connection.socket.shutdown(socket.SHUT_WR)
+        has_answered.set()
+        connection.read_body(request)
+
+    with serving(accept) as (app, running, client, _):
+        client.send(head(len(BODY), "Upload-Offset: 0"))
+        assert has_answered.wait(WAIT_TIMEOUT)
+        wait_until(lambda: running.sidecar.pool.last_answered)
+        running.advance_clock(0)  # returns once the sidecar has processed the answer
+        while select.select([client.socket], [], [], 0)[0]:
+            assert client.receive()
+        assert not client.received.endswith(b"\r\n\r\n" + answer)
+        client.send(BODY)
+        assert client.read_response().body == answer
+        wait_until(lambda: app.requests[0].complete)
+        assert app.requests[0].body == BODY
+
+
+def test_an_app_that_answers_and_never_reads_does_not_keep_the_memory() -> None:
+    size = 15 << 20  # more than the sockets can buffer
+    is_over = threading.Event()
+
+    def ignore(connection, _) -> None:
+        connection.reply(b"", "202 Accepted")
+        is_over.wait(WAIT_TIMEOUT)
+
+    with serving(ignore) as (_, running, client, used):
+        client.send(head(size), bytes(size))
+        assert client.read_response().status == 202
+        assert used() > 0
+        wait_until(lambda: running.advance_clock(APP_STALL_SECONDS) or used() == 0)
+        is_over.set()
 
 
 @pytest.mark.parametrize("expects", [False, True])

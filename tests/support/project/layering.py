@@ -99,7 +99,7 @@ DOES_IO = _patterns("""
     smartgw_hosts.ownership: source
     smartgw_hosts.protocol: rate_limited_log
     smartgw_hosts.sidecar: app_connection checks drain http loopback model_servers provider raw
-        replies server uploads upstream
+        replies server spool uploads upstream
     smartgw_hosts.tunnel: agent connection dial http2_app known_gateways link pins
 """)
 # Modules that match DOES_IO but must stay pure.

@@ -9,6 +9,7 @@ from contextlib import ExitStack, suppress
 
 import pytest
 
+from smartgw_hosts.sidecar.uploads import BUDGET_BYTES
 from tests.support.apps.upstreams import Connection, Request, Script, Upstream, per_request, serve
 from tests.support.gateways.gateway import BASE_DOMAIN, Cluster, Gateway, wait_until
 from tests.support.gateways.generations import (
@@ -220,3 +221,34 @@ def test_a_handover_loses_no_write_to_a_container(upstream: NewUpstream) -> None
     finally:
         clean_up_gateways(after, before)
         cluster.stop()
+
+
+@pytest.mark.parametrize("case", ["replaced", "replaced later", "removed", "other version"])
+def test_an_upload_outlives_its_container(
+    cluster: Cluster, gateway: Gateway, agent: ScriptedAgent, upstream: NewUpstream, case: str
+) -> None:
+    """It goes to a container with the same labels, or else to its own while that still runs."""
+    app, size = cluster.new_app(), 200_000
+    old, new = upstream(serve), upstream(serve)
+    first = container("old", app, old)
+    second = container("new", app, new, version="2" if case == "other version" else "")
+    agent.serve(first)
+    with gateway.downstream() as client:
+        head = f"PUT / HTTP/1.1\r\nHost: {app}.{BASE_DOMAIN}\r\nContent-Length: {size}\r\n"
+        client.send(head.encode(), b"Expect: 100-continue\r\n\r\n")
+        assert client.head().status == 100
+        client.send(bytes(size - 1))
+        wait_until(lambda: agent.agent.uploads.free == BUDGET_BYTES - (size - 1))
+        assert old.requests == []
+        if case in ("replaced", "other version"):
+            agent.serve(first, second)
+            agent.publish(second)
+        elif case == "replaced later":
+            old.kill()
+            agent.publish()
+            agent.publish(second)
+        else:
+            agent.publish()
+        client.send(b"x")
+        assert json.loads(client.read_response().body)["body"] == size
+    assert (len(old.requests), len(new.requests)) == ((0, 1) if "replaced" in case else (1, 0))
