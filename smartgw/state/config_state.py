@@ -640,7 +640,7 @@ class Kept:
         key: The record that the message is about.
         message: A lowercase clause that names its subject. Empty if nobody needs to be told.
         change: The records to use instead of the older ones.
-        is_unavailable: Whether requests get 503, because the two states cannot be combined.
+        is_unavailable: Whether requests get 503, because a guard may not run.
     """
 
     key: str

@@ -14,6 +14,7 @@ from smartgw.base.codec import OPTIONAL, sorted_pairs, stored_as
 from smartgw.base.hostnames import WILDCARD, is_hostname
 from smartgw.control.api.models import AppId, Id, Model, checked_by
 from smartgw.features.apps.domain_keys import DOMAINS, claim_of_key, domain_key
+from smartgw.features.apps.going_back import keeps_other_tenant
 from smartgw.features.apps.queries import (
     ROUTING,
     app_of_claim,
@@ -220,7 +221,7 @@ def _claim_effects(before: ConfigState, after: ConfigState, key: str) -> Iterato
 
 
 def _keep_paused(back: GoingBack, key: str) -> Iterator[Kept]:
-    """Keep a domain paused, even if it has moved to another app since."""
+    """Keep a domain paused, even if it has moved since, and out of another tenant's app."""
     old = back.older.get(key, DomainClaim)
     if old is None or old.paused or old.has_ended:
         return
@@ -229,6 +230,9 @@ def _keep_paused(back: GoingBack, key: str) -> Iterator[Kept]:
     if new is not None and new.paused:
         paused = replace(old, mapped=True, paused=True)
         yield Kept(key, f"domain {old.domain} stays paused", {key: paused})
+    elif (new is None or new.has_ended) and keeps_other_tenant(back, old.app_id):
+        message = f"domain {old.domain} stays removed, because its app has another tenant"
+        yield Kept(key, message, {key: back.newest.record(key)})
 
 
 KINDS: Final = (

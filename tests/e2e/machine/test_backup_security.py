@@ -136,7 +136,6 @@ def test_a_restore_says_what_it_keeps_closed_and_removes(
     report = json.loads(_succeeds(machine.run("backup", "restore", "--dry-run", "--json", file)))
     assert {warning["record"]: warning["code"] for warning in report["warnings"]} == {
         "apps/newer": "removed",
-        "apps/sold": "revoked",
     }
     kept = {item["record"] for item in report["kept_closed"]}
     assert kept == {"apps/vault", "apps/spam", "apps/sold", "apps/wiki", "tenants/acme"}

@@ -38,7 +38,7 @@ def with_later_guards(
                 "that change first, or edit it"
             )
             warn(desired, Effect(item.key, "ineffective", message))
-        elif isinstance(claim := rollback.get(item.key), DomainClaim):
+        elif isinstance(claim := item.change.get(item.key), DomainClaim) and claim.paused:
             warn(desired, Effect(item.key, "exposed", f"domain {claim.domain} is no longer paused"))
     return change
 
