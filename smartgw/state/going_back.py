@@ -1,8 +1,8 @@
 """Going back never reopens: combines earlier records with the newest state. Does no I/O.
 
-A rejected change, a restore, a failed rollout and a forced rollback all call `go_back`. Its result
-admits no request that the newest state refuses by a guard, a revocation or a suspension. Each kind
-of record says in `LinkedKind.keep_closed` what that means for it.
+A rejected change, a restore and a forced rollback all call `go_back`. Its result admits no request
+that the newest state refuses by a guard, a revocation or a suspension. Each kind of record says in
+`LinkedKind.keep_closed` what that means for it.
 """
 
 from collections.abc import Iterator

@@ -440,6 +440,12 @@ class JetStreamStore:
             JetStreamError,
         ) as error:
             self._counters["write_failures"] += 1
+            if isinstance(error, TimeoutError) and progress.checking_seconds > CHANGE_TIMEOUT / 2:
+                reason = (
+                    f"checking the change took {progress.checking_seconds:.0f} s of the "
+                    f"{CHANGE_TIMEOUT:g} s allowed; split it into smaller changes"
+                )
+                raise StateUnavailable(reason, sent=progress.sent) from None  # NATS is fine
             reason = str(error) or f"timed out after {CHANGE_TIMEOUT:g} s"
             # A lost bucket is reported by the follower, which clears the error once the bucket is
             # restored.
@@ -579,6 +585,7 @@ class JetStreamStore:
             if state is None:
                 await asyncio.sleep(CONFLICT_RETRY_DELAY)
                 continue
+            started = time.monotonic()
             change = state.effective_change(plan(state))
             change = {**self._prerequisites(state, change), **change}
             if not is_prepared and len(change) <= MAX_CHANGE:
@@ -610,6 +617,7 @@ class JetStreamStore:
                 change = {**dict.fromkeys(implied), **change, **implied}
                 exclusive = True
             review_change(state, change)
+            progress.checking_seconds += time.monotonic() - started
             if dry_run or not change:
                 return Committed(state.generation, state, change)
             if len(change) > 1:

@@ -46,6 +46,7 @@ class WriteProgress:
     """The progress of a change. Once `sent` is true, it may be stored even if the call fails."""
 
     sent: bool = False
+    checking_seconds: float = 0.0
 
 
 class BucketWriter:

@@ -95,7 +95,7 @@ def summarize(change: ReportedChange, records: RecordVersions) -> str:
         case "rollout.rolled_back":
             failure = _values(change).get("failure")
             heading = f"Rolled back {rollout}" + (f" automatically ({failure})" if failure else "")
-            heading += ", and kept its guards" if change.generation else ""
+            heading += ", but kept a part of it" if change.generation else ""
         case "join_token.create" if done:
             # An invitation registers its apps, and a rollback of it deletes them.
             return _sentence(f"{done}; {_describe_action(change)}")

@@ -86,8 +86,7 @@ def run(args: argparse.Namespace) -> int:
     action = None if args.action == "show" else args.action
     if action == "exclude":
         action = f"remove?gateway={segment(args.gateway)}"
-    query = "?reopen=true" if action == "abort" and args.reopen else ""
-    rollout = _rollout_request(api, args.id, action and action + query)
+    rollout = _rollout_request(api, args.id, action)
     should_wait = args.watch or action is not None
     if should_wait:
         rollout = _wait_for_rollout(api, rollout, until_finished=args.watch)
@@ -307,11 +306,7 @@ COMMAND = Command(
         "start": action("start a pending rollout", *_ROLLOUT),
         "promote": action("advance a rollout to its next wave", *_ROLLOUT),
         "retry": action("retry a stopped rollout", *_ROLLOUT),
-        "abort": action(
-            "restore the previous configuration, but keep a rollout's guards",
-            *_ROLLOUT,
-            argument("--reopen", action="store_true", help="also discard the guards that it added"),
-        ),
+        "abort": action("return all callers to the previous configuration", *_ROLLOUT),
         "export": action(
             "print the edit of a failed or aborted rollout, for `smartgw apply`",
             _ROLLOUT[0],

@@ -9,7 +9,6 @@ from typing import Final
 from smartgw.features.rollouts.data.traffic import VariantCount, is_worse
 from smartgw.features.rollouts.records import (
     ABORTED_BY,
-    GUARDS_DISCARDED,
     RolloutProgress,
     RolloutState,
     WaveMember,
@@ -63,11 +62,8 @@ class RolloutMachine:
 
     # ---- operators ----
 
-    def perform(self, perform: str, actor: str, author: str, *, reopen: bool = False) -> None:
-        """Perform an operator action. Start and abort are idempotent. Raises ActionRejected.
-
-        With `reopen`, an abort also discards the rollout's guards.
-        """
+    def perform(self, perform: str, actor: str, author: str) -> None:
+        """Perform an operator action. Start and abort are idempotent. Raises ActionRejected."""
         state = self.progress.state
         if state.is_terminal:
             raise ActionRejected("rollout_finished", f"the rollout has already finished: {state}")
@@ -91,12 +87,7 @@ class RolloutMachine:
                     "not_stopped", f"only a stopped rollout can be retried; its state is {state}"
                 )
             case "abort", _ if not state.is_reverted:
-                clauses = (
-                    self.progress.why,
-                    GUARDS_DISCARDED if reopen else "",
-                    ABORTED_BY + actor,
-                )
-                self.roll_back("; ".join(filter(None, clauses)))
+                self.roll_back("; ".join(filter(None, (self.progress.why, ABORTED_BY + actor))))
 
     def _approve(self, actor: str, author: str) -> None:
         if actor == author:
@@ -208,10 +199,14 @@ class RolloutMachine:
 
     def _fail(self, reason: str) -> None:
         if self._strategy.on_failure == "stop":
-            self._set(why=reason)
-            self._enter(RolloutState.STOPPED)
+            self.stop(reason)
         else:
             self.roll_back(reason)
+
+    def stop(self, reason: str) -> None:
+        """Leave the gateways as they are until an operator retries or aborts."""
+        self._set(why=reason)
+        self._enter(RolloutState.STOPPED)
 
     def roll_back(self, reason: str) -> None:
         """Revert every gateway that received the new rules to the old ones."""

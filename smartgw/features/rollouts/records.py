@@ -32,7 +32,8 @@ from smartgw.state.parts import split_content
 
 UnixTime = Annotated[float, Field(ge=0, lt=2**36)]
 ABORTED_BY: Final = "aborted by "
-GUARDS_DISCARDED: Final = "its guards are discarded"
+GUARDS_DROPPED: Final = "staged guards dropped: "
+REVOCATIONS: Final = "removed users and changed passwords "
 """These clauses are stored in `RolloutProgress.why`, which gateways of every version can read."""
 _GATEWAY: Final = re.compile(r"^\S+/\S+")
 
@@ -129,25 +130,20 @@ class RolloutProgress(RolloutValue):
         return self.state is RolloutState.PAUSED and WaveStatus.ACKED not in answers
 
     @property
-    def keeps_guards(self) -> bool:
-        """Whether the rollout is rolled back after it has started, and its guards must stay."""
-        reopens = self.why.partition(ABORTED_BY)[0].endswith(f"{GUARDS_DISCARDED}; ")
-        return self.state.is_reverted and self.wave > 0 and not reopens
-
-    @property
     def has_failed(self) -> bool:
         """Whether a failure preceded the rollback, as opposed to an abort of a healthy rollout."""
-        return self.state.is_reverted and not self.why.startswith(ABORTED_BY)
+        is_abort = self.why.startswith((ABORTED_BY, GUARDS_DROPPED, REVOCATIONS))
+        return self.state.is_reverted and not is_abort
 
     @property
     def public_why(self) -> str:
         """`why` without the name of a gateway, which tenants may not see."""
         return _GATEWAY.sub("a gateway", self.why)
 
-    def with_remark(self, remark: str) -> Self:
-        """Add a clause to `why`. The actor stays last, because it is hidden from tenants."""
+    def with_remarks(self, *remarks: str) -> Self:
+        """Add clauses to `why`. The actor stays last, because it is hidden from tenants."""
         failure, separator, actor = self.why.partition(ABORTED_BY)
-        clauses = (failure.removesuffix("; "), remark, separator + actor)
+        clauses = (failure.removesuffix("; "), *remarks, separator + actor)
         return self.model_copy(update={"why": "; ".join(filter(None, clauses))})
 
     def share(self, gateway: str) -> int:
@@ -216,8 +212,8 @@ class Rollout(RolloutValue):
             wave names them. The others get the change with the last wave and cannot fail it.
         keys: The keys of the first few changed records.
         records: The total number of changed records.
-        stored_as: The generation of the change that completed the rollout, or that kept its guards
-            after a rollback. Otherwise 0.
+        stored_as: The generation of the change that completed the rollout, or that kept its
+            revocations after a rollback. Otherwise 0.
     """
 
     id: str

@@ -11,9 +11,9 @@ import contextlib
 import logging
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import replace
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from smartgw.base.permissions import UNRESTRICTED
 from smartgw.base.secrets import SECRETS
@@ -40,16 +40,18 @@ from smartgw.features.hosts.former_hosts import keeping_access
 from smartgw.features.rollouts.data.extension import CANARIES
 from smartgw.features.rollouts.data.traffic import VariantCount, total
 from smartgw.features.rollouts.edits import edit_piece
-from smartgw.features.rollouts.going_back import guards_to_keep
+from smartgw.features.rollouts.going_back import remains_of
 from smartgw.features.rollouts.machine import RolloutMachine
 from smartgw.features.rollouts.problems import ROLLOUT_STUCK
 from smartgw.features.rollouts.records import (
     ABORTED_BY,
     FIRST_PINNED_PIECE,
     HEAD_PIECE,
+    REVOCATIONS,
     ROLLOUTS,
     Pinned,
     Rollout,
+    RolloutPiece,
     RolloutState,
     active_rollouts,
     generation_of,
@@ -59,7 +61,6 @@ from smartgw.features.rollouts.records import (
 )
 from smartgw.features.rollouts.reports import ReportTracker, report_seconds
 from smartgw.features.rollouts.settings import RolloutsConfig
-from smartgw.features.rollouts.strategy import ALL
 from smartgw.features.rollouts.writes import (
     check_later_facts,
     check_pins,
@@ -87,15 +88,12 @@ from smartgw.telemetry.metrics import Family, by_label
 from smartgw.telemetry.problem import Finding, Subject
 from smartgw.telemetry.readiness import Phase
 from smartgw.telemetry.traffic_counts import TrafficCounts, VariantKey
+from smartgw_hosts.backoff import backoff_delay
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.tasks import cancel_and_wait, wait_at_most
 
 _BASELINE_SECONDS: Final = 600.0
 _AUTOMATIC_AUTHOR: Final = "gateway"
-_SUSPECTS_DROPPED: Final = (
-    "its Python plugins, 5xx responses or gaps between routes may have caused this, so they are "
-    "not kept, even if they were meant as guards"
-)
 
 
 class Participant:
@@ -124,11 +122,6 @@ class Participant:
                 if share := progress.share(self._name):
                     refusal = self._rejection_reason(rollout, pinned, after)
                 canaries.append(build_canary(rollout, pinned, after, 0 if refusal else share))
-            elif kept := await asyncio.to_thread(_kept_guards, desired, rollout, pinned):
-                # The guards are stored only after the slowest gateway has responded.
-                after, _ = desired.with_change(kept)
-                staged_states.append(after)
-                canaries.append(build_canary(rollout, Pinned(kept), after, ALL))
             if progress.wave:
                 before = self._baseline_traffic(rollout, pinned)
                 reports[rollout.id] = ReportedRollout(
@@ -208,13 +201,6 @@ def _state_after(desired: ConfigState, pinned: Pinned) -> ConfigState:
     return desired.with_change(pinned.merged_with(desired))[0]
 
 
-def _kept_guards(desired: ConfigState, rollout: Rollout, pinned: Pinned) -> StateChange:
-    if not rollout.progress.keeps_guards:
-        return {}
-    staged = pinned.merged_with(desired)
-    return guards_to_keep(desired, staged, has_failed=rollout.progress.has_failed)
-
-
 def build_canary(rollout: Rollout, pinned: Pinned, after: ConfigState, share: int) -> Canary:
     """Convert a rollout to a data plane canary. `after` is the state with its change applied."""
     updates = {
@@ -286,7 +272,7 @@ async def reauthorize(durable: StateStore, rollout_id: str) -> None:
 
 
 async def finish(durable: StateStore, rollout: Rollout, pinned: Pinned, gateway: str) -> bool:
-    """Store a completed rollout's records, and unpin the records of any finished rollout.
+    """Store what remains of a rollout that has ended, and unpin its records.
 
     Each write is idempotent, so a new leader can resume after a crash.
 
@@ -296,26 +282,49 @@ async def finish(durable: StateStore, rollout: Rollout, pinned: Pinned, gateway:
     Raises:
         StateUnavailable: The shared state cannot be written.
     """
-    stored_as, progress = 0, rollout.progress
-    edit = None
-    if progress.state.is_reverted:
+    if rollout.progress.state.is_reverted:
         edit = await asyncio.to_thread(edit_piece, durable.state, rollout, pinned)
-    if rollout.progress.state is RolloutState.COMPLETE:
-        try:
-            stored_as = await _store(durable, rollout, pinned, gateway)
-        except (ChangeRefused, Conflict, NameTaken) as error:
-            reason = f"its records could not be stored: {error}"
+        stored_as, remarks = await _keep_revocations(durable, rollout, pinned, gateway)
+        return await _unpin(durable, rollout, stored_as, remarks, edit)
+    try:
+        stored_as = await _store(durable, rollout, pinned, gateway)
+    except (ChangeRefused, Conflict, NameTaken) as error:
+        await _abandon_storing(durable, rollout, RolloutMachine.roll_back, str(error))
+        return False
+    return await _unpin(durable, rollout, stored_as)
 
-            def undo(machine: RolloutMachine, current: Rollout) -> None:
-                if current == rollout:
-                    machine.roll_back(reason)
 
-            await advance(durable, rollout.id, undo)
-            return False
-    elif progress.keeps_guards:
-        stored_as, remark = await _keep_guards(durable, rollout, pinned, gateway)
-        progress = progress.with_remark(remark)
-    head = rollout.piece(stored_as=stored_as, progress=progress)
+async def give_up(durable: StateStore, rollout: Rollout, pinned: Pinned, cause: str) -> bool:
+    """Stop a completed rollout that cannot be stored, or end one that was rolled back as it is.
+
+    Returns whether this call finished the rollout. Raises StateUnavailable.
+    """
+    await durable.sync()  # a write that timed out may have been stored
+    if rollout.progress.state.is_reverted:
+        return await _unpin(durable, rollout, 0, [f"{REVOCATIONS}may not be kept: {cause}"])
+    if durable.state.effective_change(pinned.merged_with(durable.state)):
+        await _abandon_storing(durable, rollout, RolloutMachine.stop, cause)
+    return False
+
+
+async def _abandon_storing(
+    durable: StateStore, rollout: Rollout, event: Callable[[RolloutMachine, str], None], cause: str
+) -> None:
+    def events(machine: RolloutMachine, current: Rollout) -> None:
+        if current == rollout:
+            event(machine, f"its records could not be stored: {cause}")
+
+    await advance(durable, rollout.id, events)
+
+
+async def _unpin(
+    durable: StateStore,
+    rollout: Rollout,
+    stored_as: int,
+    remarks: Iterable[str] = (),
+    edit: RolloutPiece | None = None,
+) -> bool:
+    head = rollout.piece(stored_as=stored_as, progress=rollout.progress.with_remarks(*remarks))
 
     def release(desired: ConfigState) -> StateChange:
         pieces = dict.fromkeys(map(key_of, stored_pieces(desired, rollout.id)))
@@ -348,29 +357,36 @@ async def _store(durable: StateStore, rollout: Rollout, pinned: Pinned, gateway:
     )
 
 
-async def _keep_guards(
+async def _keep_revocations(
     durable: StateStore, rollout: Rollout, pinned: Pinned, gateway: str
-) -> tuple[int, str]:
-    """Store the guards of a rollout that was rolled back.
+) -> tuple[int, Iterable[str]]:
+    """Store the removed users and changed passwords of a rollout that was rolled back.
 
     Returns:
-        The generation of that change or 0, and a remark if any guard may have been left out.
+        The generation of that change or 0, and remarks on what was kept and dropped.
     """
+    if not rollout.progress.wave:
+        return 0, ()  # it may never have been approved
+    before = durable.state
+    # Its records have been open to other writes since its head was last written.
+    since = generation_of(before, rollout.id) - before.generation_offset
+    remains = await asyncio.to_thread(remains_of, before, pinned.merged_with(before), since)
+    if not remains.change:
+        return 0, [remains.dropped]
 
     def plan(desired: ConfigState) -> StateChange:
-        return _kept_guards(desired, rollout, pinned) if _is_unchanged(desired, rollout) else {}
+        if any(desired.record(key) != before.record(key) for key in remains.change):
+            raise StateUnavailable("its records were changed at the same time")
+        return remains.change if _is_unchanged(desired, rollout) else {}
 
-    note = f"the guards of rollout {rollout.id}, which was rolled back"
+    note = f"the revocations of rollout {rollout.id}, which was rolled back"
     try:
         with _as_author(rollout, gateway=gateway, note=note):
             committed = await durable.commit(plan)
     except (ChangeRefused, Conflict, NameTaken) as error:
         # Its author may have lost the permission to change these records.
-        return 0, f"its guards could not be kept: {error}"
-    before = committed.before
-    all_guards = guards_to_keep(before, pinned.merged_with(before), has_failed=False)
-    remark = "" if all_guards == _kept_guards(before, rollout, pinned) else _SUSPECTS_DROPPED
-    return committed.generation if committed.change else 0, remark
+        return 0, [remains.dropped, f"{REVOCATIONS}not kept: {error}"]
+    return committed.generation if committed.change else 0, [remains.dropped, remains.kept]
 
 
 def _machine(desired: ConfigState, rollout: Rollout) -> RolloutMachine:
@@ -425,7 +441,18 @@ def _is_unchanged(desired: ConfigState, rollout: Rollout) -> bool:
 LEADER_POLL_SECONDS: Final = 0.25
 _STALLED_SECONDS: Final = 3.0
 """If a sleep takes this long, the process was suspended and may have unread reports."""
+_RETRY_SECONDS: Final = (0.5, 30.0)
+"""The first and the longest delay before the leader repeats a step that has failed."""
+_MAX_ATTEMPTS: Final = 5
 _log = logging.getLogger(__name__)
+
+
+class _Failures(NamedTuple):
+    """The consecutive failures of the leader's step for a rollout. `retry_at` is monotonic."""
+
+    attempts: int = 0
+    retry_at: float = 0.0
+    cause: str = ""
 
 
 class Rollouts:
@@ -451,6 +478,7 @@ class Rollouts:
         self._participant = Participant(self._name, gateway.applier, plane, traffic)
         self._rollouts: dict[str, Rollout] = {}
         self._authorized_at: dict[str, int] = {}
+        self._failures: dict[tuple[str, RolloutState], _Failures] = {}
         self._changed = asyncio.Event()
         self._active = asyncio.Event()
         self._apply_lock = asyncio.Lock()
@@ -500,6 +528,9 @@ class Rollouts:
         """Yield a finding for each rollout that has failed or lacks traffic."""
         for rollout in self._rollouts.values():
             reason = _stuck_reason(rollout)
+            failures = self._failures.get((rollout.id, rollout.progress.state), _Failures())
+            if failures.attempts > 1 and self.lease is not None and self.lease.held:
+                reason = f"its next step has failed {failures.attempts} times: {failures.cause}"
             # A remote gateway does not see the traffic of the other gateways.
             if not reason and self.lease is not None:
                 reason = self.tracker.why_not_promoted(rollout, time.time())
@@ -575,36 +606,62 @@ class Rollouts:
                 self._warn(logging.ERROR, "error", f"the rollout leader failed: {error!r}")
 
     async def _advance_rollouts(self, store: JetStreamStore) -> None:
-        await self._reauthorize_next(store)
-        in_progress = [*active_rollouts(store.state)]
-        for rollout, _ in in_progress:
-            await advance(store, rollout.id, self._feed_events)
-        for rollout, pinned in in_progress:
-            before = store.state
-            if rollout.progress.state.is_terminal and await finish(
-                store, rollout, pinned, self._name
-            ):
-                after = store.state
-                versions = {key: (before.record(key), after.record(key)) for key in pinned.change}
-                changed = {key: (old, new) for key, (old, new) in versions.items() if old != new}
-                self._record_end(rollout_in(after, rollout.id) or rollout, changed)
-
-    async def _reauthorize_next(self, store: JetStreamStore) -> None:
-        """Reauthorize the least recently checked rollout if the state has changed.
-
-        Only one is checked at a time, because a large change is expensive to check. Suspensions do
-        not wait for this, because the data path applies them to both variants.
-        """
-        generation = store.state.generation
+        """Take one step for each rollout. One that fails waits, and holds up no other."""
+        in_progress = {
+            (rollout.id, rollout.progress.state): (rollout, pinned)
+            for rollout, pinned in active_rollouts(store.state)
+        }
+        self._failures = {key: item for key, item in self._failures.items() if key in in_progress}
+        due = [
+            (key, rollout, pinned)
+            for key, (rollout, pinned) in in_progress.items()
+            if self._failures.get(key, _Failures()).retry_at <= time.monotonic()
+        ]
+        # Only one is reauthorized at a time, because a large change is expensive to check.
+        # Suspensions do not wait for this, because the data path applies them to both variants.
         self._authorized_at = checked = {
             rollout.id: self._authorized_at.get(rollout.id, 0)
-            for rollout, _ in active_rollouts(store.state)
-            if rollout.progress.wave
+            for _, rollout, _ in due
+            if rollout.progress.wave and not rollout.progress.state.is_terminal
         }
         oldest = min(checked, key=checked.__getitem__, default=None)
-        if oldest is not None and checked[oldest] != generation:
-            await reauthorize(store, oldest)
-            checked[oldest] = generation
+        # Finishing can take long, so the rollouts that serve traffic come first.
+        for key, rollout, pinned in sorted(due, key=lambda item: item[0][1].is_terminal):
+            try:
+                if rollout.progress.state.is_terminal:
+                    await self._finish(store, rollout, pinned)
+                else:
+                    generation = store.state.generation
+                    if rollout.id == oldest and checked[oldest] != generation:
+                        await reauthorize(store, oldest)
+                        checked[oldest] = generation
+                    await advance(store, rollout.id, self._feed_events)
+            except Exception as error:
+                if isinstance(error, StateUnavailable):
+                    self.tracker.interrupt(time.monotonic())
+                attempts = self._failures.get(key, _Failures()).attempts
+                retry_at = time.monotonic() + backoff_delay(attempts, *_RETRY_SECONDS)
+                self._failures[key] = _Failures(attempts + 1, retry_at, _cause(error))
+                self._warn(logging.WARNING, "step", f"rollout {rollout.id} is stalled: {error!r}")
+            else:
+                self._failures.pop(key, None)
+
+    async def _finish(self, store: JetStreamStore, rollout: Rollout, pinned: Pinned) -> None:
+        before = store.state
+        try:
+            has_ended = await finish(store, rollout, pinned, self._name)
+        except Exception as error:
+            failures = self._failures.get((rollout.id, rollout.progress.state), _Failures())
+            if failures.attempts + 1 < _MAX_ATTEMPTS:
+                raise
+            has_ended = await give_up(store, rollout, pinned, _cause(error))
+            if not has_ended:
+                raise
+        if has_ended:
+            after = store.state
+            versions = {key: (before.record(key), after.record(key)) for key in pinned.change}
+            changed = {key: (old, new) for key, (old, new) in versions.items() if old != new}
+            self._record_end(rollout_in(after, rollout.id) or rollout, changed)
 
     def _record_end(self, rollout: Rollout, records: RecordVersions) -> None:
         """Audit a finished rollout, and add it to the change history."""
@@ -639,6 +696,12 @@ class Rollouts:
 
     def _feed_events(self, machine: RolloutMachine, rollout: Rollout) -> None:
         self.tracker.feed_events(machine, rollout, time.monotonic())
+
+
+def _cause(error: Exception) -> str:
+    """Describe a failed step. Tenants read this, so an internal error has only its type."""
+    is_expected = isinstance(error, StateUnavailable | ChangeRefused)
+    return str(error) if is_expected else f"{type(error).__name__}; see the leader's log"
 
 
 def _stuck_reason(rollout: Rollout) -> str:

@@ -10,7 +10,6 @@ from typing import Any, Final, Protocol
 
 from smartgw.base.permissions import Permission
 from smartgw.base.wording import summarize_names
-from smartgw.control.api.models import Model
 from smartgw.control.api.operations import (
     Access,
     ApiRequest,
@@ -36,7 +35,6 @@ from smartgw.features.apps.records import (
 )
 from smartgw.features.hosts.former_hosts import revoke_former_grants
 from smartgw.features.rollouts.api.models import (
-    AbortQuery,
     PromoteQuery,
     RemoveGatewayQuery,
     RolloutList,
@@ -100,9 +98,10 @@ _ACTION_DESCRIPTIONS: Final = {
     "retry": (
         "Retries the failed gateways. Fails with 409 `not_stopped` unless the rollout is stopped."
     ),
-    "abort": "Reverts all gateways to the old rules, and keeps only the guards of the change.",
+    "abort": (
+        "Reverts all gateways to the old rules. Only removed users and changed passwords stay."
+    ),
 }
-_ACTION_QUERIES: Final[dict[str, type[Model]]] = {"promote": PromoteQuery, "abort": AbortQuery}
 _ACTIONS_BY_STATE: Final = {
     RolloutState.WAITING: ["start", "abort"],
     RolloutState.RUNNING: ["abort"],
@@ -124,7 +123,7 @@ def _operation(action: str) -> Operation:
         "changes",
         Access.SERVICE,
         (_ROLLOUT_RESPONSE, _CONFLICT_RESPONSE),
-        query=_ACTION_QUERIES.get(action),
+        query=PromoteQuery if action == "promote" else None,
         permission=Permission.APPROVE if action == "approve" else Permission.ROLLOUT,
         scope=OperationScope.TENANTS,
     )
@@ -313,8 +312,7 @@ class RolloutsApi(Endpoints, tag="changes"):
 
     async def _handle_action(self, action: str, call: ApiRequest) -> Reply:
         def apply_action(machine: RolloutMachine, rollout: Rollout) -> None:
-            reopen = action == "abort" and call.query.reopen
-            machine.perform(action, call.service.subject, rollout.author, reopen=reopen)
+            machine.perform(action, call.service.subject, rollout.author)
             if action == "promote" and call.query.wave not in (0, rollout.progress.wave):
                 raise ActionRejected(
                     "wave_in_progress", f"the current wave is {rollout.progress.wave}"
@@ -500,7 +498,7 @@ def _summary(
     if generation_of(desired, rollout.id, FIRST_PINNED_PIECE):  # until its records are stored
         if state is RolloutState.COMPLETE:
             state = RolloutState.RUNNING
-        elif progress.keeps_guards:
+        elif state.is_reverted and progress.wave:
             state = RolloutState.ROLLING_BACK
     reason = progress.why if call.can_access(None) else progress.public_why
     reason = _ABORTED_BY.sub(lambda actor: _shown_actor(call, actor[0]), reason)
@@ -508,12 +506,9 @@ def _summary(
         state = RolloutState.ROLLED_BACK
         reason = f"it was completed, and then undone by change {undone_by}"
     elif undone_by:
-        reason += f"; change {undone_by} has removed its guards"
+        reason += f"; change {undone_by} has undone what it kept"
     elif rollout.stored_as and state.is_reverted:
-        reason += (
-            "; its guards now apply to all callers; to remove them, run: "
-            f"smartgw rollback {rollout.stored_as} --force"
-        )
+        reason += f"; to undo what it kept, run: smartgw rollback {rollout.stored_as} --force"
     knows_author = all(map(call.can_access, rollout.author_tenants or (None,)))
     return {
         "id": rollout.id,

@@ -40,12 +40,12 @@ class RolloutSummary(Model):
         examples=[14],
         description=(
             "The generation of the rollout's start or rollback. Once it has finished, the "
-            "generation of its change, or of the guards that it has kept."
+            "generation of its change, or of the revocations that it has kept."
         ),
     )
     reason: str = Field(
         examples=[""],
-        description="Why it was stopped or rolled back and what it kept, or why it is overdue.",
+        description="Why it is stopped, rolled back or overdue, and what it dropped or kept.",
     )
     records: list[str] = Field(
         examples=[["rules/shop"]], description="The first few records that the rollout changes."
@@ -121,8 +121,8 @@ class RolloutView(RolloutSummary):
     plan: list[RolloutWave] = Field(description="The waves, in order.")
     rollback: RollbackOffer | None = Field(
         default=None,
-        description="Whether the caller can roll back a finished rollout's change or kept guards. "
-        "Present only when reading a rollout that has stored one.",
+        description="Whether the caller can roll back what a finished rollout has stored. "
+        "Present only when reading a rollout that has stored a change.",
     )
     edit: dict[str, Any] | None = Field(
         default=None,
@@ -178,14 +178,6 @@ class PromoteQuery(Model):
         le=100,
         examples=[1],
         description="Promote only if this is the current wave.",
-    )
-
-
-class AbortQuery(Model):
-    """Query parameters for aborting a rollout."""
-
-    reopen: bool = Field(
-        default=False, examples=[False], description="Also discard the guards that it added."
     )
 
 

@@ -2,7 +2,6 @@
 
 import asyncio
 import math
-import re
 import time
 
 import pytest
@@ -10,11 +9,8 @@ import pytest_asyncio
 
 from smartgw.cli.main import main
 from smartgw.features.hosts.records import binding_enrollment, enrollment_key
-from smartgw.features.rollouts.machine import RolloutMachine
-from smartgw.features.rollouts.records import active_rollouts
-from smartgw.features.rollouts.service import advance
 from smartgw_hosts.protocol.identity import Identity
-from tests.support.in_process.gateway import BASE_DOMAIN, in_process_gateway, until
+from tests.support.in_process.gateway import BASE_DOMAIN, in_process_gateway
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
@@ -117,56 +113,3 @@ async def test_a_rollout_cannot_open_an_app(gateway, fields):
     response = await gateway.call("POST changes", change)
     assert (response.status, response.body["error"]["reason"]) == (409, "would_expose_app")
     assert await visits(gateway, "billing") == [401, 401]
-
-
-async def start_rollout(gateway, app, *guards):
-    await gateway.ok("POST changes", {"apps": {app: {}}, "rules": {app: page("old")}})
-    change = {"rules": {app: page("new", *guards)}, "rollout": "canary"}
-    rollout_id = (await gateway.ok("POST changes", change))["rollout"]["id"]
-    await gateway.ok(f"POST rollouts/{rollout_id}/start", {})
-    return rollout_id
-
-
-async def end_rollout(gateway, rollout_id, ending):
-    """Abort or fail a rollout, and return its final reason."""
-    if ending == "failure":
-        await advance(
-            gateway.core.store, rollout_id, lambda machine, _: machine.roll_back("errors")
-        )
-    else:
-        await gateway.ok(f"POST rollouts/{rollout_id}/{ending}", {})
-    await until(lambda: not list(active_rollouts(gateway.core.state)))
-    return (await gateway.ok(f"GET rollouts/{rollout_id}"))["reason"]
-
-
-@pytest.mark.parametrize("ending", ["abort", "failure"])
-async def test_a_rollout_keeps_its_guards_until_they_are_rolled_back(gateway, ending):
-    app = f"after-{ending}"
-    reason = await end_rollout(gateway, await start_rollout(gateway, app, OFFICE), ending)
-    assert await visits(gateway, app) == [403, "old"]
-    assert "not kept" not in reason
-    generation = int(re.search(r"smartgw rollback (\d+) --force$", reason)[1])
-    await gateway.ok("POST rollbacks", {"generation": generation, "force": True})
-    assert await visits(gateway, app) == ["old", "old"]
-
-
-async def test_an_abort_can_discard_the_guards(gateway):
-    rollout_id = await start_rollout(gateway, "reopened", OFFICE)
-    assert "smartgw rollback" not in await end_rollout(gateway, rollout_id, "abort?reopen=true")
-    assert await visits(gateway, "reopened") == ["old", "old"]
-
-
-async def test_the_guards_apply_while_a_rollback_waits_for_gateways(gateway, monkeypatch):
-    rollout_id = await start_rollout(gateway, "waiting", OFFICE)
-    with monkeypatch.context() as patch:
-        patch.setattr(RolloutMachine, "record_answers", lambda *_: None)
-        await gateway.ok(f"POST rollouts/{rollout_id}/abort", {})
-        assert await visits(gateway, "waiting") == [403, "old"]
-        assert (await gateway.ok(f"GET rollouts/{rollout_id}"))["state"] == "rolling_back"
-    await until(lambda: not list(active_rollouts(gateway.core.state)))
-
-
-async def test_a_failed_rollout_says_what_it_did_not_keep(gateway):
-    maintenance = {"respond": {"status": 503, "except": ["198.51.100.0/24"]}}
-    rollout_id = await start_rollout(gateway, "failed", maintenance)
-    assert "not kept" in await end_rollout(gateway, rollout_id, "failure")
