@@ -55,6 +55,22 @@ async def confirm(dashboard, label, expected, within=""):
     await dashboard.wait_dialog_closed()
 
 
+async def test_an_aborted_edit_does_not_revert_later_edits_unnoticed(federation, chromium, app):
+    gateway = federation.gateways["c1"]
+    aborted = RolloutDriver(gateway, "canary", rules={app: marked_rules("tpyo")})
+    aborted.wait_for_state("paused", "start")
+    aborted.wait_for_state("rolled_back", "abort")
+    assert reason(call(gateway, "PUT", f"apps/{app}/rules", marked_rules("later"))) is None
+    async with open_dashboard(chromium, gateway, TENANT, route=f"rollouts/{aborted.id}") as page:
+        await page.click(f"Edit and try again: rules of {app}")
+        await page.wait_text("Someone else changed these rules")
+        await page.wait_text('"later"', "main .diff-added")
+        await page.wait_text("Review changes", "main .btn-primary:disabled")
+        await page.click("Start over from their version")
+        await page.wait_no_text("Someone else changed these rules")
+        assert tomllib.loads(await page.value("Rules (TOML)")) == marked_rules("later")
+
+
 async def test_an_aborted_edit_is_corrected_promoted_and_undone(federation, chromium, app):
     gateway = federation.gateways["c1"]
     aborted = RolloutDriver(gateway, "canary", rules={app: marked_rules("tpyo")})

@@ -67,7 +67,7 @@ const ACTIONS = {
   abort: {
     label: "Abort",
     effect:
-      "All gateways return to the previous configuration. New guards stay, for all callers. You can correct the edit and try again.",
+      "All gateways return to the previous configuration. Only removed users and changed passwords stay. You can correct the edit and try again.",
   },
 };
 
@@ -189,8 +189,8 @@ function diffCard({ id, state, has_edit: hasEdit, diff: records, record_count: t
   );
 }
 
-/** @param {{record: string, after: any}} change */
-function editButton({ record, after }) {
+/** @param {{record: string, before: any, after: any}} change */
+function editButton({ record, before, after }) {
   const [kind, app] = record.split("/");
   if (kind !== "rules" || after === null) return nothing;
   return button({
@@ -199,7 +199,7 @@ function editButton({ record, after }) {
     icon: "pencil",
     kind: "primary",
     right: "write",
-    onClick: () => editAgain(app, after),
+    onClick: () => editAgain(app, before, after),
   });
 }
 

@@ -40,14 +40,20 @@ export async function loadRules(app) {
 /**
  * Opens the editor with the rules of a rollout that was rolled back.
  * @param {string} app
- * @param {object} rules
+ * @param {object | null} before The rules that the rollout's edit was based on.
+ * @param {object} after
  */
-export async function editAgain(app, rules) {
-  const [base, { toml }] = await Promise.all([
-    loadRules(app),
-    send("POST", path`apps/${app}/rules/format`, { body: rules }),
-  ]);
-  drafts.set(app, { base, text: toml, errors: [] });
+export async function editAgain(app, before, after) {
+  const format = (/** @type {object} */ body) =>
+    send("POST", path`apps/${app}/rules/format`, { body });
+  const [base, edited] = await Promise.all([loadRules(app), format(after)]);
+  if (JSON.stringify(before ?? {}) !== JSON.stringify(base.rules)) {
+    // With an outdated base, the editor shows the later changes that this draft would revert.
+    // The old rules may have become invalid, for example if they lead to a deleted app.
+    const original = await format(before ?? {}).catch(() => ({ toml: "" }));
+    Object.assign(base, { toml: original.toml, etag: "outdated" });
+  }
+  drafts.set(app, { base, text: edited.toml, errors: [] });
   navigate(href("apps", app, "rules"));
 }
 
@@ -126,7 +132,7 @@ function conflictNotice(draft, stored) {
   return html`
     ${notice(
       "warning",
-      "Someone else changed these rules while you were editing. Copy what you want to keep into your draft, because your draft will replace their version.",
+      "Someone else changed these rules after this draft was started. Copy what you want to keep into your draft, because your draft will replace their version.",
     )}
     ${diff(draft.base.toml, stored.toml, "Their changes")}
     <div class="d-flex flex-wrap gap-2">
