@@ -173,7 +173,6 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Installation]:
             resolver.close()
 
 
-@pytest.mark.smoke
 def test_restore_recovers_everything_after_losing_all_disks(
     site: Installation, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
