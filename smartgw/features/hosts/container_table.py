@@ -22,9 +22,9 @@ class Tenancy:
         """Return how many containers a tenant's quota allows, or None if it has no quota."""
         return None
 
-    def awaits_route(self, app_id: str, path: str) -> bool:
-        """Return whether labels write an app's rules, and have no route for this path yet."""
-        return False
+    def labeled_paths(self, app_id: str) -> set[str] | None:
+        """Return the paths that have a route, or None if labels do not write the app's rules."""
+        return None
 
 
 class ContainerTable:

@@ -180,12 +180,14 @@ class AgentContainers:
             self._is_stale = True
 
     def _find_awaited(self) -> dict[str, str]:
-        awaits_route = cache(self._table.tenancy.awaits_route)
+        apps = {self.entries[host_id].app for host_id in self._guarded}
+        routed = {app: self._table.tenancy.labeled_paths(app) for app in apps}
         return {
             host_id: path
             for host_id, paths in self._guarded.items()
+            if (stored := routed[self.entries[host_id].app]) is not None
             for path in paths
-            if awaits_route(self.entries[host_id].app, path)
+            if path not in stored
         }
 
     def _has_room_changed(self) -> bool:

@@ -68,9 +68,9 @@ class StoredTenancy(Tenancy):
                 self._limits[tenant] = max(0, record.limit(Quota.HOSTS) - joined)
         return self._limits[tenant]
 
-    def awaits_route(self, app_id: str, path: str) -> bool:
+    def labeled_paths(self, app_id: str) -> set[str] | None:
         stored = read_paths(get_rules(self._state, app_id))
-        return stored is not None and all(route.path != path for route in stored)
+        return None if stored is None else {route.path for route in stored}
 
 
 class TenantsFeature(Feature):
