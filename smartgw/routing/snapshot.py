@@ -349,6 +349,7 @@ class Snapshot:
         hostnames: app ids by the keys from `hostname_key`, and by custom domain. A custom domain's
             leading `*.` matches one label.
         domains: the entries of `hostnames` that are custom domains.
+        delegated: those of `domains` that were added without the right to change their app.
         diverted: the custom domains that redirect, with their targets, or that are `PAUSED`. It is
             None if there are none, which is cheaper for a request to test.
         apps: virtual hosts by app id, excluding internal apps.
@@ -378,6 +379,7 @@ class Snapshot:
     parents: ParentDomains = field(default_factory=ParentDomains)
     domains: PersistentMap[bytes, str] = field(default_factory=PersistentMap)
     diverted: PersistentMap[bytes, bytes] | None = None
+    delegated: PersistentMap[bytes, str] = field(default_factory=PersistentMap)
     _lookup_cache: dict[bytes, VirtualHost] = field(default_factory=dict, init=False, repr=False)
     _listener_cache: dict[bytes, VirtualHost] = field(default_factory=dict, init=False, repr=False)
     _wildcard_cache: dict[bytes, VirtualHost] = field(default_factory=dict, init=False, repr=False)
@@ -540,6 +542,11 @@ class Snapshot:
         """Return whether a hostname matches one of the app's verified custom domains."""
         wildcard = b"*." + hostname.partition(b".")[2]
         return app_id in (self.domains.get(hostname), self.domains.get(wildcard))
+
+    def is_delegated(self, hostname: bytes) -> bool:
+        """Return whether the custom domain that serves a hostname is one of `delegated`."""
+        key = hostname if hostname in self.domains else b"*." + hostname.partition(b".")[2]
+        return key in self.delegated
 
     def covers_other_tenants(self, tenant: str, domain: bytes) -> bool:
         """Return whether another tenant has an app at this domain or a subdomain of it; O(1)."""

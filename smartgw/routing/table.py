@@ -127,6 +127,7 @@ class DomainUpdate:
     is_labeled: bool = False
     paused: bool = False
     redirect_to: str = ""
+    delegated: bool = False
 
 
 _DOMAIN = "\n"
@@ -150,6 +151,7 @@ class _Draft:
 
     __slots__ = (
         "apps",
+        "delegated",
         "diverted",
         "domains",
         "former",
@@ -164,6 +166,7 @@ class _Draft:
         self.labels = snapshot.labels.edit()
         self.hostnames = snapshot.hostnames.edit()
         self.domains = snapshot.domains.edit()
+        self.delegated = snapshot.delegated.edit()
         self.diverted = (snapshot.diverted or _NONE_DIVERTED).edit()
         self.apps = snapshot.apps.edit()
         self.tenants = snapshot.tenants.edit()
@@ -296,6 +299,8 @@ class RoutingTable:
         for update in updates:
             if isinstance(update, DomainUpdate):
                 self._map_domain(self._draft, update.domain, update.app_id, update.is_labeled)
+                if update.delegated:
+                    self._draft.delegated.put(update.domain.encode(), update.app_id)
                 if update.paused or update.redirect_to:
                     target = PAUSED if update.paused else update.redirect_to.encode()
                     self._draft.diverted.put(update.domain.encode(), target)
@@ -311,6 +316,7 @@ class RoutingTable:
             draft.labels,
             draft.hostnames,
             draft.domains,
+            draft.delegated,
             draft.diverted,
             draft.apps,
             draft.tenants,
@@ -492,6 +498,7 @@ class RoutingTable:
                 draft.hostnames.put(hostname, app_id)
             return
         draft.domains.drop(hostname)
+        draft.delegated.drop(hostname)
         draft.diverted.drop(hostname)
         before = self._domains.pop(hostname, None)
         if before is not None:
@@ -534,6 +541,7 @@ class RoutingTable:
             labels=draft.labels.done(),
             hostnames=draft.hostnames.done(),
             domains=draft.domains.done(),
+            delegated=draft.delegated.done(),
             diverted=draft.diverted.done() or None,
             apps=apps,
             bases=before.bases,

@@ -64,6 +64,7 @@ class _CustomDomain(Protocol):
 
     paused: bool
     redirect_to: str
+    delegated: bool
 
 
 ROUTING: Final = "routing"
@@ -514,7 +515,13 @@ def routing_update(
         app_id, prefix = app_of_claim(keys[0]), kind_of(keys[0])
         if prefix == DOMAINS:
             claim = cast(_CustomDomain, desired.record(keys[0]))
-            return DomainUpdate(domain, app_id, paused=claim.paused, redirect_to=claim.redirect_to)
+            return DomainUpdate(
+                domain,
+                app_id,
+                paused=claim.paused,
+                redirect_to=claim.redirect_to,
+                delegated=claim.delegated,
+            )
         return DomainUpdate(domain, app_id, is_labeled=prefix == LABELED_HOSTNAMES)
     app = get_app(desired, app_id)
     if app is None:

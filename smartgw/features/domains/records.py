@@ -114,6 +114,8 @@ class DomainClaim:
         mapped: False while the domain is only reserved. It never becomes false again.
         paused: Whether visitors are refused. The claim still holds the domain and its certificate.
         redirect_to: The app's domain to which visitors are sent, or empty.
+        delegated: Whether it was added to an app with passwords by a caller who cannot change
+            that app. Nobody can sign in there, unless the app lists the domain.
     """
 
     domain: Annotated[str, checked_by(_check_domain)]
@@ -133,6 +135,7 @@ class DomainClaim:
     labels: Annotated[tuple[tuple[str, str], ...], sorted_pairs(DomainLabels), OPTIONAL] = ()
     paused: Annotated[bool, OPTIONAL] = False
     redirect_to: Annotated[str, checked_by(_check_redirect), OPTIONAL] = ""
+    delegated: Annotated[bool, OPTIONAL] = False
 
     @property
     def admits_visitors(self) -> bool:
@@ -235,6 +238,12 @@ def _keep_paused(back: GoingBack, key: str) -> Iterator[Kept]:
         yield Kept(key, message, {key: back.newest.record(key)})
 
 
+def _format_version(claim: DomainClaim) -> int:
+    if claim.delegated:
+        return 3
+    return 2 if claim.paused or claim.redirect_to else 1
+
+
 KINDS: Final = (
     LinkedKind(
         prefix=DOMAINS,
@@ -246,8 +255,8 @@ KINDS: Final = (
         index=_index_claim,
         effects=_claim_effects,
         keep_closed=_keep_paused,
-        version=2,
-        version_of=lambda claim: 2 if claim.paused or claim.redirect_to else 1,
+        version=3,
+        version_of=_format_version,
         claims=lambda claim: claim.claims,
         claimant=app_of_claim,
         lookups={

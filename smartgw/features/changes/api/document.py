@@ -443,7 +443,8 @@ class ChangeDocument:
             labels=dict(requested.labels),
             held=True,
         )
-        claim = replace(claim, redirect_to=requested.redirect_to)
+        delegated = claim.delegated or requested.delegated
+        claim = replace(claim, redirect_to=requested.redirect_to, delegated=delegated)
         if requested.paused:  # a rollback brings back a domain that was deleted while paused
             claim = replace(claim, mapped=True, paused=True)
         return {key: claim if claim == before else replace(claim, requested_at=time.time())}

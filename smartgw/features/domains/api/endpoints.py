@@ -9,6 +9,7 @@ from math import ceil
 from typing import TYPE_CHECKING, Any, Final
 
 from smartgw.base.hostnames import WILDCARD
+from smartgw.base.permissions import Permission
 from smartgw.control.api.models import page_of
 from smartgw.control.api.operations import (
     ApiRequest,
@@ -24,7 +25,8 @@ from smartgw.control.api.responses import ApiError, require_app, rfc3339
 from smartgw.control.context import Context
 from smartgw.control.live_status import LiveState, Status
 from smartgw.features.apps.domain_keys import DOMAINS, domain_key
-from smartgw.features.apps.queries import app_of_claim, get_app, name_holder
+from smartgw.features.apps.parsed import readable_rules
+from smartgw.features.apps.queries import app_of_claim, effective_rules, get_app, name_holder
 from smartgw.features.apps.records import App
 from smartgw.features.domains import hints, lifecycle
 from smartgw.features.domains.addresses import LOOKUP_TIMEOUT, GatewayAddresses
@@ -238,6 +240,8 @@ class Domains(Endpoints, tag="domains"):
             claim = requested_claim(before, domain, app_id, mapped=mapped, labels=body.labels)
             claim = _with_redirect(claim, body)
             _check_labels(call, before, claim)
+            if before is None or before.has_ended:
+                claim = replace(claim, delegated=_is_delegated(call, store.state, app_id))
             return replace(claim, zone=claim.zone or zone)
 
         before = get_claim(store.state, domain, app_id)
@@ -289,6 +293,8 @@ class Domains(Endpoints, tag="domains"):
             claim = _with_redirect(with_mapping(claim, call.body.mapped), call.body)
             if call.body.labels is not None:
                 claim = replace(claim, labels=tuple(sorted(call.body.labels.items())))
+            if _is_delegated(call, state, app_id):
+                claim = replace(claim, delegated=True)
             for claimant in (source, app_id):
                 _check_labels(call, get_claim(state, domain, claimant), claim)
             return {key_of(released): released, key_of(claim): claim}
@@ -507,6 +513,18 @@ def _zone_of(claim: DomainClaim) -> str:
 def _with_redirect(claim: DomainClaim, body: DomainWrite) -> DomainClaim:
     is_given = "redirect_to" in body.model_fields_set
     return replace(claim, redirect_to=body.redirect_to or "") if is_given else claim
+
+
+def _is_delegated(call: ApiRequest, state: ConfigState, app_id: str) -> bool:
+    """Return whether a new domain would let its owner act as the users of an app it cannot change.
+
+    Other apps' domains stay unmarked, so that older gateways can still read them.
+    """
+    caller = call.service
+    if caller.role is not Role.SESSION and Permission.WRITE in caller.permissions.granted:
+        return False
+    plugins = readable_rules(effective_rules(state, app_id)).all_plugins()
+    return any(plugin.signs_in and not plugin.needs_provider for plugin in plugins)
 
 
 def _check_labels(call: ApiRequest, before: DomainClaim | None, after: DomainClaim) -> None:

@@ -335,7 +335,8 @@ class GateVisit:
             return False  # Any tenant can verify a domain, and would then get the users' sessions.
         assert exchange.vhost is not None
         table = self._proxy.targets.table_of(exchange)
-        return table.is_custom_domain(exchange.vhost.app_id, exchange.hostname)
+        is_own = table.is_custom_domain(exchange.vhost.app_id, exchange.hostname)
+        return is_own and not table.is_delegated(exchange.hostname)
 
     def _session(self, exchange: Exchange, cookie_name: str) -> Session | None:
         cookie = self._cookies.get(cookie_name)

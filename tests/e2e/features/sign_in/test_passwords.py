@@ -167,17 +167,36 @@ def test_an_open_form_follows_changes_to_the_users(platform: Platform, client: C
     assert client.submit(form, "bo").status == 403
 
 
-def test_passwords_work_on_verified_custom_domains(platform: Platform, client: Client) -> None:
-    app, zone = App(platform), "dns/zones/example.com"
-    platform.call_ok("PUT", f"apps/{app.id}?wait=30&force=true", {"hostnames": ["*"]})
+def add_domain(app: App, name: str, token: str = "") -> str:
+    """Add a domain below example.com, prove it, and return its URL."""
+    platform, domain, zone = app.platform, f"apps/{app.id}/domains/{name}", "dns/zones/example.com"
     platform.call_ok("PUT", zone, {"nameservers": ["ns.example.com."]})
-    platform.call_ok("PUT", f"apps/{app.id}/domains/pending.example.com?wait=30", {})
-    domain, url = f"apps/{app.id}/domains/shop.example.com", "https://shop.example.com/"
-    records = platform.call_ok("PUT", domain, {})["records"]
+    records = platform.call_ok("PUT", domain, {}, token)["records"]
     proof = next(record for record in records if record["proof"] == "txt")
     rrset = {"ttl": 60, "rdata": [json.dumps(proof["value"])]}
     platform.call_ok("PUT", f"{zone}/rrsets/{proof['name']}./TXT?wait=30", rrset)
     wait_until(lambda: platform.call("POST", f"{domain}/check").status == 200)
+    return f"https://{name}/"
+
+
+def test_a_domains_token_cannot_collect_passwords(platform: Platform, client: Client) -> None:
+    app = App(platform)
+    body = {"name": "signup", "permissions": ["domains"]}
+    token = platform.call_ok("POST", "tokens", body, platform.gateway.operator_token())
+    url = add_domain(app, "customer.example.com", token["token"])
+    wait_until(lambda: client.send(f"{url}hooks").status == 200)
+    assert client.send(url, "Accept: text/html").status == client.send(url, basic()).status == 403
+    platform.call_ok("PUT", f"apps/{app.id}/domains/customer.example.com?wait=30", {})
+    assert client.send(url, basic()).status == 403
+    app.set_rules({**RULE, "hostnames": ["customer.example.com"]})
+    assert seen(client.send(url, basic())) == SIGNED_IN
+
+
+def test_passwords_work_on_verified_custom_domains(platform: Platform, client: Client) -> None:
+    app = App(platform)
+    platform.call_ok("PUT", f"apps/{app.id}?wait=30&force=true", {"hostnames": ["*"]})
+    platform.call_ok("PUT", f"apps/{app.id}/domains/pending.example.com?wait=30", {})
+    url = add_domain(app, "shop.example.com")
     wait_until(lambda: client.send(url).status == 401)
 
     assert b">https://shop<wbr>.example<wbr>.com<" in client.send(client.follow(url)).body
