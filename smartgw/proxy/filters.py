@@ -52,7 +52,7 @@ from smartgw.routing.canary import RolloutVariant
 from smartgw.routing.clusters.forward_tokens import ForwardToken
 from smartgw.routing.rules.egress import is_from_tenant
 from smartgw.routing.rules.plugin_entry import SIGN_IN_PATHS, PluginEntry
-from smartgw.routing.rules.routed import Routed
+from smartgw.routing.rules.routed import PluginAnswer, Routed
 from smartgw.routing.rules.table import FoundRoute, RouteMiss
 from smartgw.routing.snapshot import PAUSED, Snapshot, VirtualHost, has_catalog, reaches_tenant
 from smartgw.routing.wellknown import BUDGETS_PATH, PROBE_PATH, is_download, is_reserved
@@ -442,7 +442,12 @@ class Filters:
         has_other_tenants = snapshot.multi_tenant or self._is_remote
         if not has_other_tenants or vhost is self._targets.own_vhost:
             return None
-        return check_origin(exchange, origin, snapshot)
+        result = check_origin(exchange, origin, snapshot)
+        if isinstance(result, PluginAnswer):
+            exchange.routed = Routed(None, _NO_PLUGINS)
+            exchange.routed.answer = result
+            return FilterAction.REPLY
+        return result
 
     def limit(self, exchange: Exchange) -> Reason | FilterAction | None:
         """Charge the request to the caller's rate limit.

@@ -10,10 +10,9 @@ from smartgw.base.header_names import LINE_NAMES
 from smartgw.base.hostnames import hostname_of
 from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.routing import cors
-from smartgw.routing.rules.routed import PluginAnswer, Routed
+from smartgw.routing.rules.routed import PluginAnswer
 from smartgw.routing.snapshot import Snapshot, VirtualHost
 from smartgw.transport.exchange import Exchange
-from smartgw.transport.exchange_handler import FilterAction
 from smartgw.transport.headers import first_value, with_lines
 
 _READS: Final = (b"GET", b"HEAD")
@@ -38,7 +37,7 @@ _QUESTION_LINES: Final = (
 
 def check_origin(
     exchange: Exchange, origin: bytes, snapshot: Snapshot
-) -> Reason | FilterAction | None:
+) -> Reason | PluginAnswer | None:
     """Refuse a write or an upgrade that another tenant's page sends with cookies.
 
     A read continues without its cookies, because the app may let any origin see the response.
@@ -72,7 +71,7 @@ def check_origin(
     return None
 
 
-def _ask_browser(exchange: Exchange, other_lines: list[bytes]) -> Reason | FilterAction | None:
+def _ask_browser(exchange: Exchange, other_lines: list[bytes]) -> Reason | PluginAnswer | None:
     """Admit a form from a hidden origin if it has only cookies that any site could send.
 
     The return from a login or a payment looks like a neighbor's form that was redirected through
@@ -95,9 +94,7 @@ def _ask_browser(exchange: Exchange, other_lines: list[bytes]) -> Reason | Filte
     if _ANY_SITE_COOKIE not in cookies:
         # Without the dot, a target such as //example.com would name another host.
         location = b"Location: /." + request.target
-        exchange.routed = Routed(None, ())
-        exchange.routed.answer = PluginAnswer(307, (location, *_QUESTION_LINES))
-        return FilterAction.REPLY
+        return PluginAnswer(307, (location, *_QUESTION_LINES))
     if own := b"; ".join(pair for pair in cookies if pair != _ANY_SITE_COOKIE):
         # The line's type may mark it as never indexed (see http2_fields.py).
         kind = next(type(line) for line in request.lines if LINE_NAMES[line] == b"cookie")
