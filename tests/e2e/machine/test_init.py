@@ -86,7 +86,6 @@ def test_a_setting_enables_the_public_dashboard(tmp_path: Path) -> None:
         wait_until(lambda: _dashboard_status(machine) == 200)
 
 
-@pytest.mark.smoke
 def test_a_backup_and_its_key_rebuild_the_installation(tmp_path: Path) -> None:
     backup = tmp_path / "monday.backup"
     key = tmp_path / "backup.key"

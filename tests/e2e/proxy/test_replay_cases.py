@@ -137,6 +137,7 @@ def test_r07_wildcard_covers_one_label(gateway: Gateway, make_host: MakeHost) ->
 # --- discovery
 
 
+@pytest.mark.extended
 def test_r11_stale_hosts_without_a_leave(gateway: Gateway, make_host: MakeHost) -> None:
     """R11, 3.7: when three of six hosts die without a leave message, every request
     still succeeds.
@@ -265,6 +266,7 @@ def test_r22_deadline_in_the_middle_of_a_body(
     assert len(first.upstream.requests) + len(second.upstream.requests) == 1
 
 
+@pytest.mark.extended
 def test_r23_hosts_that_drop_syn_packets(
     short_timeout_gateway: Gateway, make_host: MakeHost
 ) -> None:

@@ -103,6 +103,7 @@ LLM_OPTIONS: dict[str, tuple[list[str], object]] = {
 """For each `llm` setting, the values of its option and the JSON that they become."""
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("command", ["models set chat", "models set chat m gpu=gpu"])
 async def test_every_llm_setting_has_an_option(run: Run, command: str) -> None:
     """Each option sets its own field, keeps the others, and can restore the default."""

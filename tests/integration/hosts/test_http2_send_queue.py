@@ -63,6 +63,7 @@ async def stall_and_resume(sender: socket.socket, receiver: socket.socket) -> No
         pass
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("new_loop", [asyncio.SelectorEventLoop, uvloop.new_event_loop])
 def test_a_stalled_download_leaves_little_in_the_socket(
     new_loop: Callable[[], asyncio.AbstractEventLoop], monkeypatch: pytest.MonkeyPatch

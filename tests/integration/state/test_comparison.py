@@ -101,6 +101,7 @@ async def test_an_expired_deletion_causes_no_full_read(gateways, monkeypatch):
     assert gateway.store.counters["resyncs"] == reads
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("hints", ["kept", "missing", "damaged", "out of range"])
 async def test_a_restart_reads_only_the_changes(gateways, tmp_path: Path, listings, hints):
     file = tmp_path / "hints"

@@ -20,6 +20,7 @@ from _pytest.runner import runtestprotocol
 from tests.support import isolation
 from tests.support.plugins.ordering import runs_alone
 from tests.support.plugins.tiers import tier_of
+from tests.support.processes.nursery import nursery
 from tests.support.processes.servers import die_with
 
 WORKERS_PER_CORE = 3
@@ -59,6 +60,8 @@ def pytest_runtestloop(session: pytest.Session) -> bool | None:
     count = count_workers(session.config, files)
     if not count or session.testsfailed or session.config.getoption("collectonly"):
         return None  # pytest's own loop also reports errors in the collection
+    if any(item.get_closest_marker("e2e") for item in session.items):
+        nursery()  # otherwise, each worker would start its own
     pool = Pool(session, files)
     try:
         pool.run([n for n, file in enumerate(files) if not runs_alone(file)], count)

@@ -6,6 +6,7 @@ Importing the gateway takes a second of CPU, and the suite starts hundreds of pr
 from __future__ import annotations
 
 import atexit
+import contextlib
 import ctypes
 import functools
 import importlib
@@ -75,10 +76,9 @@ def can_fork(command: Sequence[str]) -> bool:
 
 
 class ForkServer:
-    """The fork server process. It exits with the test process."""
+    """The fork server process. It exits with the test process, whose workers can share it."""
 
     def __init__(self) -> None:
-        self._request_lock = threading.Lock()
         self._socket, child_socket = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with child_socket:
             self._process = subprocess.Popen(
@@ -111,9 +111,13 @@ class ForkServer:
 
     def query(self, message: dict[str, Any], *files: int) -> int:
         """Send a request to the fork server and return its reply."""
-        with self._request_lock:
-            socket.send_fds(self._socket, [json.dumps(message).encode()], files)
-            return int(self._socket.recv(64))
+        # Each request brings its own way back, because other threads and processes send some too.
+        reply, way_back = socket.socketpair()
+        with reply:
+            with way_back:
+                payload = [json.dumps(message).encode()]
+                socket.send_fds(self._socket, payload, [way_back.fileno(), *files])
+            return int(reply.recv(64))
 
 
 _startup_lock = threading.Lock()
@@ -212,16 +216,15 @@ def main() -> None:
     tempfile.tempdir = None  # Each program determines its own temporary directory.
     control_socket = socket.socket(fileno=os.dup(0))
     while True:
-        text, files, _, _ = socket.recv_fds(control_socket, 1 << 20, 2)
+        text, files, _, _ = socket.recv_fds(control_socket, 1 << 20, 3)
         if not text:
             return
         message = json.loads(text)
         if "ended" in message:
             reply = os.waitstatus_to_exitcode(os.waitpid(message["ended"], 0)[1])
-            control_socket.send(b"%d" % reply)
         else:
             os.chdir(message["cwd"])
-            output, errors = files
+            _, output, errors = files
             reply = forks.start(
                 message["command"],
                 message["env"],
@@ -229,7 +232,8 @@ def main() -> None:
                 errors=errors,
                 imported=message["imported"],
             )
-            control_socket.send(b"%d" % reply)
+        with contextlib.suppress(BrokenPipeError):  # the test has timed out
+            os.write(files[0], b"%d" % reply)
         for file in files:
             os.close(file)
 

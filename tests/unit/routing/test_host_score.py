@@ -108,6 +108,7 @@ def test_hosts_that_fail_alike_stay_in_use(bad: Host) -> None:
     assert not run.warned_about
 
 
+@pytest.mark.extended
 @each_fault
 @pytest.mark.parametrize("visitors", [Visitors(1), Visitors(10), Visitors(2, writes=1)])
 def test_a_repaired_host_has_its_share_within_a_minute(bad: Host, visitors: Visitors) -> None:
@@ -193,6 +194,7 @@ def test_one_client_cannot_end_the_sessions_of_others() -> None:
     assert run.share(0, 0) == 1
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("clients", [1, 3])
 @pytest.mark.parametrize("seed", range(5))
 def test_clients_with_slow_requests_raise_no_warning(clients: int, seed: int) -> None:
@@ -251,6 +253,7 @@ PAGES = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("traffic", PAGES.values(), ids=PAGES)
 @pytest.mark.parametrize("joins", [-60, 0])
 def test_a_host_that_rejects_requests_at_once_is_avoided_and_named(
@@ -261,6 +264,7 @@ def test_a_host_that_rejects_requests_at_once_is_avoided_and_named(
     assert run.warned_about == {0}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("traffic", PAGES.values(), ids=PAGES)
 @pytest.mark.parametrize("good_hosts", [1, 4])
 def test_a_placeholder_makes_no_other_host_look_slow(

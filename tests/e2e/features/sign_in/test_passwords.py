@@ -24,8 +24,6 @@ from tests.support.gateways.gateway import Gateway, wait_until
 from tests.support.gateways.tenant_gateways import Platform, run_platform
 from tests.support.processes.servers import free_port
 
-pytestmark = pytest.mark.smoke
-
 API = "https://api.test"
 PASSWORD = "correct horse ü+&"
 ANNA = hash_password(PASSWORD.encode(), b"a" * 16)
@@ -139,6 +137,7 @@ def client(platform: Platform) -> Client:
     return Client(platform.gateway)
 
 
+@pytest.mark.smoke
 def test_signing_in_and_out_across_gateways(platform: Platform, app: App, client: Client) -> None:
     form = client.follow(f"{app.url}/a?b=c")
     assert form.startswith(f"{API}/")
@@ -218,6 +217,7 @@ def test_passwords_work_on_verified_custom_domains(platform: Platform, client: C
     platform.call_ok("PUT", f"apps/{app.id}?wait=30&force=true", {"hostnames": []})
 
 
+@pytest.mark.smoke
 def test_the_form_rejects_wrong_passwords_and_other_sites(app: App, client: Client) -> None:
     form = client.follow(app.url)
     for name, password in (("anna", "wrong"), ('"><script>', PASSWORD)):
@@ -391,6 +391,7 @@ def test_a_denied_address_cannot_use_a_form_from_elsewhere(
     client.sign_in(f"{app.url}/")
 
 
+@pytest.mark.smoke
 def test_programs_get_a_challenge_but_pages_do_not(app: App, client: Client) -> None:
     for header in ("Accept: */*", basic(password="wrong"), basic("bob"), "Sec-Fetch-Mode: cors"):
         assert client.send(app.url, header).header("www-authenticate").startswith("Basic ")
@@ -403,12 +404,14 @@ def test_programs_get_a_challenge_but_pages_do_not(app: App, client: Client) -> 
     assert seen(client.send(f"{app.url}/hooks/push")) == []
 
 
+@pytest.mark.smoke
 def test_no_password_is_used_over_plain_http(app: App, client: Client) -> None:
     for path in ("/", "/.well-known/acme-challenge/x"):
         for headers in ((), (basic(),), ("Accept: text/html",)):
             assert client.send(app.url.replace("https:", "http:") + path, *headers).status == 403
 
 
+@pytest.mark.smoke
 def test_other_origins_cannot_use_a_password_or_session(app: App, client: Client) -> None:
     evil = "Origin: https://evil.example"
     assert client.send(app.url, basic(), evil, method="POST").status == 403
@@ -420,6 +423,7 @@ def test_other_origins_cannot_use_a_password_or_session(app: App, client: Client
     assert client.send(app.url, f"Origin: {app.url}", method="POST").status == 200
 
 
+@pytest.mark.smoke
 def test_the_apps_own_credentials_pass_and_are_no_guesses(app: App, client: Client) -> None:
     body = {"apps": [app.id], "groups": ["scripts"]}
     key = app.platform.call_ok("POST", "keys?wait=30", body)["key"]
@@ -434,6 +438,7 @@ def test_the_apps_own_credentials_pass_and_are_no_guesses(app: App, client: Clie
         assert seen(client.send(app.url, header)) == [header, *SIGNED_IN]
 
 
+@pytest.mark.smoke
 def test_a_session_is_bound_to_its_app_and_password(app: App, client: Client) -> None:
     other = App(app.platform)
     client.sign_in(f"{other.url}/")
@@ -487,6 +492,7 @@ def test_an_unchecked_password_keeps_no_stream_open(platform: Platform) -> None:
         assert b"data" not in client.read_to_end()
 
 
+@pytest.mark.smoke
 def test_a_tenant_never_gets_a_platform_password(platform: Platform, client: Client) -> None:
     platform.call_ok("PUT", "tenants/acme", {})
     app = App(platform, tenant="acme")
