@@ -8,8 +8,8 @@ import asyncio
 import logging
 import math
 import time
+from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Final, Protocol
 
@@ -59,24 +59,14 @@ class OpenRequest(Protocol):
         """End the request in such a way that its response cannot look complete."""
 
 
-@dataclass(slots=True)
-class CutRequests:
-    """How many requests a drain has cut. Commands of other versions read these fields."""
-
-    subscriptions: int = 0
-    answers: int = 0
-
-    def __bool__(self) -> bool:
-        return bool(self.subscriptions or self.answers)
-
-    def __str__(self) -> str:
-        counts = (
-            (self.answers, "unfinished answer", "unfinished answers"),
-            (self.subscriptions, "WebSocket or event stream", "WebSockets or event streams"),
-        )
-        return " and ".join(
-            f"{count:d} {one if count == 1 else many}" for count, one, many in counts if count
-        )
+def describe(endings: Iterable[Ending]) -> str:
+    """Count requests for an operator, as in "2 unfinished answers". Return "" for none."""
+    counts = Counter(ending is Ending.NEVER for ending in endings)
+    names = (
+        (counts[False], "unfinished answer", "unfinished answers"),
+        (counts[True], "WebSocket or event stream", "WebSockets or event streams"),
+    )
+    return " and ".join(f"{n} {one if n == 1 else many}" for n, one, many in names if n)
 
 
 class Drain:
@@ -86,13 +76,14 @@ class Drain:
         timeout: The seconds that every request gets.
         is_replaced: Whether a newer process is this host.
         has_substitute: Whether other hosts serve this host's requests.
+        cut: The requests that have been cut, each with its ending at that time.
     """
 
     def __init__(self, timeout: float, check: SubstituteCheck | None = None) -> None:
         self.timeout = check_shutdown_timeout(timeout)
         self.is_replaced = False
         self.has_substitute = False
-        self.cut = CutRequests()
+        self.cut: dict[OpenRequest, Ending] = {}
         self._check = check
 
     def seconds_for(self, ending: Ending) -> float:
@@ -117,17 +108,16 @@ class Drain:
         """
         asking = asyncio.create_task(self._follow_substitutes(), name="smartgw-host-drain")
         busy_at = time.monotonic()
-        cut: set[OpenRequest] = set()
+        cut_earlier = len(self.cut)  # an app's agent drains on a signal, and again when it exits
         try:
             while is_connected():
                 now = time.monotonic()
-                for request in [each for each in requests() if each not in cut]:
+                for request in [each for each in requests() if each not in self.cut]:
                     ending = request.ending()
                     if now < started_at + self.seconds_for(ending):
                         busy_at = now
                     else:
-                        cut.add(request)
-                        self._count(ending)
+                        self.cut[request] = ending
                         request.cut()
                 earliest_end = started_at + self.seconds_for(Ending.NEVER)
                 if now >= max(earliest_end, busy_at + _CLOSE_SECONDS):
@@ -136,14 +126,8 @@ class Drain:
                 await wait_at_most(changed, _POLL_SECONDS)
         finally:
             await cancel_and_wait(asking)
-        if cut:
-            _log.warning("cut off %s; --shutdown-timeout gives them longer", self.cut)
-
-    def _count(self, ending: Ending) -> None:
-        if ending is Ending.NEVER:
-            self.cut.subscriptions += 1
-        else:
-            self.cut.answers += 1
+        if text := describe([*self.cut.values()][cut_earlier:]):
+            _log.warning("cut off %s; a longer --shutdown-timeout gives them more time", text)
 
     async def _follow_substitutes(self) -> None:
         """Keep asking, because the other hosts may be stopped next."""
@@ -151,7 +135,8 @@ class Drain:
         while self._check is not None and not self.is_replaced:
             answer = await self._check()
             if answer and not self.has_substitute:
-                _log.info("another host serves new requests, so answers in progress may finish")
+                seconds = max(self.timeout, LONG_DRAIN_SECONDS)
+                _log.info("another host serves new requests, so answers get up to %g s", seconds)
             if answer is not None:
                 self.has_substitute = answer
             await asyncio.sleep(_QUESTION_SECONDS)

@@ -81,10 +81,10 @@ Next.js, need `--host-header localhost`. An HTTPS app with a self-signed certifi
 With --gateway, the host rejects writes with 421 for apps that another cluster owns. With --raw or
 --http2, this protection works only through a --tunnel.
 
-On SIGTERM or Ctrl-C, the host deregisters, finishes in-flight requests (--shutdown-timeout) and
-exits. A second signal stops it immediately. The files KEY.boot and KEY.machine, next to the key
-file, record when and where the host last started. KEY.loopback records whether an app at localhost
-listens on 127.0.0.1 or on ::1.
+On SIGTERM or Ctrl-C, the host deregisters, finishes in-flight requests and exits. That takes up to
+--shutdown-timeout, or five minutes while another host serves the app. A second signal stops it
+immediately. The files KEY.boot and KEY.machine, next to the key file, record when and where the
+host last started. KEY.loopback records whether an app at localhost listens on 127.0.0.1 or on ::1.
 """
 _AGENT_HELP = """\
 Run one agent per machine. The label smartgw.app names the app to serve. Labels such as smartgw.port

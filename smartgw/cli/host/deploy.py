@@ -1,5 +1,6 @@
 """Brings a host's service in line with a new unit, without failing a request."""
 
+import math
 import os
 import time
 from collections.abc import Iterator
@@ -17,9 +18,11 @@ from smartgw.client import systemd
 from smartgw.client.errors import CommandError
 from smartgw_hosts import system
 from smartgw_hosts.joining.messages import CheckInResponse
-from smartgw_hosts.sidecar.drain import CutRequests
+from smartgw_hosts.sidecar.drain import LONG_DRAIN_SECONDS
 
 _POLL_SECONDS: Final = 0.05
+_QUIET_SECONDS: Final = 10.0
+"""How long the command waits before it says what can take so long."""
 
 
 def deploy(service: Service, host: Host, unit: str, enrolled: CheckInResponse) -> None:
@@ -99,19 +102,23 @@ def _wait_for_retired(service: Service, replaced_pid: int, name: str, *, is_list
             return True
         return not awaited.isdisjoint(processes.running(service.directory))
 
-    if replaced_pid or is_finishing():
-        judging.say(f"Waiting for the {name}'s requests to finish.")
-        while is_finishing():
-            time.sleep(_POLL_SECONDS)
-        judging.say(_describe_end(name, processes.read_cut(service.directory, awaited - {0})))
-
-
-def _describe_end(name: str, cut: CutRequests | None) -> str:
-    if cut is None:
-        return f"The {name} has no requests left, but the host did not report whether it cut any."
-    if cut:
-        return (
-            f"The {name} has no requests left. The host cut off {cut}. To give them longer in "
-            "later deploys, raise --shutdown-timeout."
-        )
-    return f"The {name} has finished its requests."
+    if not (replaced_pid or is_finishing()):
+        return
+    judging.say(f"Waiting for the {name}'s requests to finish.")
+    explain_at = time.monotonic() + _QUIET_SECONDS
+    while is_finishing():
+        if time.monotonic() >= explain_at:
+            explain_at = math.inf
+            judging.say(
+                f"Still waiting for a slow request or a stream. The {name} gets no new requests. "
+                "A stream that never ends, such as a gRPC watch, is cut off after "
+                f"{LONG_DRAIN_SECONDS / 60:g} minutes, or a longer --shutdown-timeout."
+            )
+        time.sleep(_POLL_SECONDS)
+    reports = [processes.read_cut(service.directory, pid) for pid in awaited - {0}]
+    if cut := " and ".join(filter(None, reports)):
+        judging.say(f"The {name} has no requests left. The host cut off {cut}.")
+    elif None in reports:
+        judging.say(f"The {name} has no requests left. The host did not say whether it cut any.")
+    else:
+        judging.say(f"The {name} has finished its requests.")

@@ -5,7 +5,7 @@ until it exits. A replaced process leaves a second file, which says what it has 
 """
 
 import json
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import asdict, dataclass
 from functools import partial
@@ -13,11 +13,10 @@ from pathlib import Path
 from typing import BinaryIO, Final
 
 from smartgw_hosts import system
-from smartgw_hosts.sidecar.drain import CutRequests
 
 _PREFIX: Final = "process-"
 _MAX_BYTES: Final = 1_048_576
-_UNREADABLE: Final = (OSError, ValueError, TypeError, LookupError, RecursionError)
+_MAX_CUT_BYTES: Final = 200
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -57,7 +56,7 @@ def _open(path: Path) -> BinaryIO:
 
 
 def _read(path: Path) -> Process | None:
-    with suppress(*_UNREADABLE):
+    with suppress(OSError, ValueError, TypeError, LookupError, RecursionError):
         with _open(path) as file:
             if system.try_lock(file.fileno(), shared=True):
                 return None
@@ -67,22 +66,17 @@ def _read(path: Path) -> Process | None:
     return None
 
 
-def report_cut(directory: Path, pid: int, cut: CutRequests) -> None:
+def report_cut(directory: Path, pid: int, text: str) -> None:
     """Leave the result of a drain until the next process starts, unless the disk is full."""
     with suppress(OSError):
-        (directory / f"{_PREFIX}{pid}.cut").write_text(json.dumps(asdict(cut)))
+        (directory / f"{_PREFIX}{pid}.cut").write_text(f"{text}\n")
 
 
-def read_cut(directory: Path, pids: Iterable[int]) -> CutRequests | None:
-    """Return what these processes have cut, or None if one of them has exited without saying."""
-    total = CutRequests()
-    with suppress(*_UNREADABLE, OverflowError):
-        for pid in pids:
-            with _open(directory / f"{_PREFIX}{pid}.cut") as file:
-                counts = json.loads(file.read(_MAX_BYTES))
-            total.subscriptions += int(counts["subscriptions"])
-            total.answers += int(counts["answers"])
-        return total
+def read_cut(directory: Path, pid: int) -> str | None:
+    """Return what a process has cut, "" for nothing, or None if it has exited without saying."""
+    with suppress(OSError), _open(directory / f"{_PREFIX}{pid}.cut") as file:
+        if (line := file.read(_MAX_CUT_BYTES) or b"").endswith(b"\n"):
+            return "".join(filter(str.isprintable, line.decode("ascii", "replace")))
     return None
 
 

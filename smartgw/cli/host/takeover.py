@@ -25,7 +25,7 @@ from smartgw.cli.host.unit import TAKEOVER_VARIABLE, TOKEN_FILE_NAME
 from smartgw.cli.host.upstream import pool_from
 from smartgw_hosts import system
 from smartgw_hosts.deploy.control import accepting_deploys
-from smartgw_hosts.sidecar.drain import Drain
+from smartgw_hosts.sidecar.drain import Drain, describe
 from smartgw_hosts.sidecar.upstream import AppPool
 
 _POLL_SECONDS: Final = 0.01
@@ -107,7 +107,7 @@ class Takeover:
     async def __aexit__(self, error_type: type[BaseException] | None, *_: object) -> None:
         # An interrupted drain has not counted what it leaves unfinished.
         if self._directory is not None and self._drain.is_replaced and error_type is None:
-            processes.report_cut(self._directory, self._own.pid, self._drain.cut)
+            processes.report_cut(self._directory, self._own.pid, describe(self._drain.cut.values()))
         await self._stack.aclose()
 
     async def complete(self, *, is_serving: bool) -> None:

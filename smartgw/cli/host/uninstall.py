@@ -57,6 +57,7 @@ def remove_replaced(host_id: str | None, revoked: JoinToken | None) -> None:
 
 def _remove(service: Service) -> str | None:
     """Stop, revoke and delete a service. Return the reason if its host is still enrolled."""
+    print(f"Stopping {service.name}, which first finishes its requests.", file=sys.stderr)
     systemd.run("systemctl", "disable", "--now", service.name)
     failure = _revoke(service)
     for directory in (service.directory, service.environment.parent):

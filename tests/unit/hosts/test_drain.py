@@ -7,7 +7,7 @@ import time
 import pytest
 
 from smartgw_hosts.sidecar import drain as drain_module
-from smartgw_hosts.sidecar.drain import LONG_DRAIN_SECONDS, CutRequests, Drain, Ending, ending_of
+from smartgw_hosts.sidecar.drain import LONG_DRAIN_SECONDS, Drain, Ending, describe, ending_of
 
 EVENTS = b"Content-Type: text/event-stream; charset=utf-8"
 
@@ -73,5 +73,5 @@ async def test_answers_are_cut_once_a_gateway_says_that_the_substitute_is_gone(m
     assert requests == [answer]
     answers.put_nowait(False)
     await running
-    assert drain.cut == CutRequests(subscriptions=1, answers=1)
-    assert str(drain.cut) == "1 unfinished answer and 1 WebSocket or event stream"
+    assert list(drain.cut) == [subscription, answer]
+    assert describe(drain.cut.values()) == "1 unfinished answer and 1 WebSocket or event stream"

@@ -17,7 +17,7 @@ from pathlib import Path
 import h2.events
 import pytest
 
-from smartgw.cli.host import judging, neighbors, processes, service
+from smartgw.cli.host import deploy, judging, neighbors, processes, service
 from smartgw.cli.host.unit import read_setting
 from smartgw.cli.main import main
 from smartgw.client import systemd
@@ -294,8 +294,9 @@ def test_deploying_the_live_address_does_not_call_it_finished(
 
 
 def test_a_deploy_with_other_options_waits_for_answers_and_names_what_it_cuts(
-    site: Site, capsys: pytest.CaptureFixture[str]
+    site: Site, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(deploy, "_QUIET_SECONDS", 0)
     begun, released = threading.Semaphore(0), threading.Event()
 
     def hold(connection: Connection, request: Request) -> None:
@@ -324,7 +325,9 @@ def test_a_deploy_with_other_options_waits_for_answers_and_names_what_it_cuts(
         second.kill()
         assert (long_request.result(), streamed_answer.result()) == ("v2", ":\n\n")
     assert results.keys() == {"v1", "v2"}
-    assert "The host cut off 1 WebSocket or event stream." in errors(capsys)
+    said = errors(capsys)
+    assert said.count("The old version gets no new requests. A stream that never ends") == 1
+    assert "The host cut off 1 WebSocket or event stream." in said
 
 
 def test_a_deploy_can_change_the_protocol(site: Site) -> None:

@@ -128,7 +128,7 @@ def test_the_installed_command_serves_the_app(
     assert calls.read_text().count(f"disable --now {first.name}") == 1
     assert list(service.UNITS.glob("*.service")) == [second.unit]
     assert list(service.STATE.iterdir()) == [second.directory]
-    capsys.readouterr()
+    assert f"Stopping {first.name}, which first finishes its requests." in capsys.readouterr().err
     enrolled = smartgw(tunnel_setup, capsys, "hosts", "enrollments", "--json")
     assert (first.host_id in enrolled, second.host_id in enrolled) == (False, True)
 
