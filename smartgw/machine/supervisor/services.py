@@ -336,8 +336,10 @@ class MachineServices:
 
     async def stop_servers(self) -> None:
         """Stop everything but the gateway. NATS stops last, because the others may use it."""
-        for name in sorted(self._services.keys() - {GATEWAY}, key=lambda name: name == NATS):
-            await self.stop(name)
+        # Together, because each host may take `STOP_SECONDS` while another one serves its app.
+        await asyncio.gather(*map(self.stop, self._services.keys() - {GATEWAY, NATS}))
+        if NATS in self._services:
+            await self.stop(NATS)
 
     def errors(self) -> dict[str, str]:
         """Return the latest error of each process that keeps failing."""

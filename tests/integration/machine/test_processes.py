@@ -247,6 +247,20 @@ async def test_nats_stops_last(tmp_path: Path) -> None:
 
 
 @pytest.mark.usefixtures("reaping")
+async def test_hosts_finish_their_answers_at_the_same_time(tmp_path: Path) -> None:
+    """One after the other, a few slow hosts would use up systemd's time for the whole machine."""
+    directory = MachineDirectory(tmp_path)
+    services = MachineServices(directory)
+    for name, other in ("ab", "ba"):
+        wait = f"touch {name}; until test -e {other}; do sleep 0.05; done; touch {name}.done; exit"
+        script = f"cd {tmp_path}; trap '{wait}' TERM; echo up; while :; do sleep 0.05; done"
+        await services.ensure(name, ["sh", "-c", script])
+    await until(lambda: all(log.read_text() for log in directory.logs.iterdir()))
+    await services.stop_servers()
+    assert [(tmp_path / f"{name}.done").exists() for name in "ab"] == [True, True]
+
+
+@pytest.mark.usefixtures("reaping")
 async def test_a_local_host_keeps_serving_while_the_one_for_a_new_url_starts(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
