@@ -16,10 +16,11 @@ _PAGE: Final = re.compile(r"(?:/[a-z_-]{1,40}){1,2}(?:/|\.html?|\.php)?", re.IGN
 """An action usually names its object with a number, a query or a third segment."""
 _ACTION: Final = re.compile(
     r"(?:log|sign)[_-]?(?:out|off)|delete|remove|destroy|purge|flush|unsubscribe|shutdown|reboot"
-    r"|(?<![a-z])(?:add|approve|archive|buy|cancel|clean|clear|close|complete|confirm|create|cron"
-    r"|del|deploy|disable|done|drop|empty|enable|exit|generate|import|init|install|kill|like"
-    r"|migrate|off|on|pause|publish|quit|rebuild|refresh|reindex|reject|reload|reset|restart"
-    r"|restore|run|scan|seed|send|set|start|stop|sync|toggle|trigger|update|vote|wipe)",
+    r"|(?<![a-z])(?:add|approve|archive|backup|buy|cancel|clean|clear|close|complete|confirm|create"
+    r"|cron|del|deploy|disable|done|drop|empty|enable|exit|export|generate|import|init|install|kill"
+    r"|like|lock|migrate|new\b|next|off|on|open|pause|play|print|publish|quit|rebuild|refresh"
+    r"|reindex|reject|reload|reset|restart|restore|run|scan|seed|send|set|skip|start|stop|sync|test"
+    r"|toggle|trigger|unlock|update|vote|wipe)",
     re.IGNORECASE,
 )
 _ACTION_ATTRIBUTE: Final = re.compile(r"onclick|download|hx-.*|data-.*(?:method|confirm).*")

@@ -11,6 +11,7 @@ HOST = "shop.example.com"
     ("attributes", "path"),
     [
         ('href="/about"', "/about"),
+        ('href="/news"', "/news"),
         ("href=pricing.html#plans", "/en/pricing.html"),
         ('class="menu" href="https://SHOP.example.com/docs/faq/"', "/docs/faq/"),
     ],
@@ -23,6 +24,7 @@ def test_links_to_ordinary_pages_are_followed_once(attributes, path):
     "attributes",
     [
         *(f'href="{path}"' for path in ("/logout", "/users/sign_out", "/deleteAll", "/light/on")),
+        *(f'href="{path}"' for path in ("/backup", "/door/unlock", "/test-email", "/game/new")),
         *(f'href="{path}"' for path in ("/erledigt/7", "/notes?del=a", "/notes/milk/erledigt")),
         *(f'href="{url}"' for url in ("//other.example/a", "mailto:a@b", "#top", "http://[", "")),
         'href="/report.pdf"',
