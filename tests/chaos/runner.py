@@ -35,7 +35,9 @@ _QUIET_SECONDS = 24
 """The minimum time without faults at the end of an episode."""
 _WARMUP_SECONDS = 10
 _VISIT_SECONDS = 45
-"""Longer than any drain, and short enough for visitors to reach a host that has recovered."""
+"""Longer than a drain that new requests wait for, and short enough for visitors to reach a host
+that has recovered. A gateway that stops beside a ready one waits this long for their answers.
+"""
 _OLD_OWNER_SECONDS = 4
 """How long a cluster serves an app's writes before an episode moves the app away from it."""
 _SETTLE_SECONDS = 120

@@ -16,6 +16,9 @@ from tests.support.paths import REPO
 _INSTALL_SECONDS = 900
 _APPS = "--app shop --app private --app gpu"
 _HOST_SECONDS = 30
+VISIT_SECONDS = 120
+"""How long an unruly visitor stays. A host that stops beside others waits for its answer."""
+_EXIT_SECONDS = 30
 
 
 class Installation:
@@ -78,7 +81,7 @@ class Installation:
             time.sleep(_HOST_SECONDS)
         finally:
             machine.start(f"kill $(cat {number}.pid)")
-        job.finish()
+        job.finish(VISIT_SECONDS + _EXIT_SECONDS)
 
     def upgrade(self, machine: SystemdMachine) -> None:
         """Upgrade a gateway to the same code with a higher version. Begin with the first one."""

@@ -16,7 +16,7 @@ import aiohttp
 
 from tests.chaos.topology import BASE_DOMAIN
 from tests.soak.app import LAST_EVENT, PAGE
-from tests.soak.installation import Installation
+from tests.soak.installation import VISIT_SECONDS, Installation
 from tests.support.workload import traffic
 from tests.support.workload.app import PREFIX
 
@@ -127,6 +127,7 @@ class Workload:
             [(gateway.address, 443) for gateway in self._installation.gateways],
             tls=self._installation.internet.trust,
             rate=_ORDINARY_RATE,
+            hold_seconds=VISIT_SECONDS,
             write_path="/echo",
             timeout=_TIMEOUT,
         )

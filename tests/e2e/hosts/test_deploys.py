@@ -25,7 +25,7 @@ pytestmark = pytest.mark.slow
 DEPLOYS = 20
 KINDS = ("sidecar", "tunnel", "fastapi", "aiohttp")
 HOLD_SECONDS = 6
-"""Longer than a sidecar's shutdown timeout. The SDK's servers wait for these visitors."""
+"""Longer than a sidecar's shutdown timeout, which cuts WebSockets. Hosts wait for the others."""
 FASTAPI_ROUTES = """
 import asyncio, contextlib, itertools
 from fastapi import Request, Response, WebSocket, WebSocketDisconnect

@@ -30,7 +30,7 @@ ANSWERS = {
     "self signed cert": "features/certificates/#use-the-built-in-ca-for-self-signed-certificates",
     "keep a user on the same backend": "features/load-balancing/#sticky-sessions",
     "max_staleness": "reference/settings/#accessmax_staleness",
-    "--shutdown-timeout": "guides/deploy-without-downtime/",
+    "--shutdown-timeout": "features/deploys/#requests-in-progress",
 }
 
 
