@@ -33,7 +33,7 @@ _MAX_READ_RECORDS: Final = 8
 """A larger change is named after its last record, so that the number of reads stays bounded."""
 _UNDOES: Final = re.compile(r"undoes ([0-9]{1,18})\b")
 _COMPLETES: Final = re.compile(r"(?:^|\()rollout (r-[0-9]+)(?:, approved by .*)?\)?$")
-_KEEPS_GUARDS: Final = re.compile(r"the guards of rollout (r-[0-9]+), ")
+_ROLLS_BACK: Final = re.compile(r"the (?:guards|revocations) of rollout (r-[0-9]+), ")
 
 
 async def earlier_changes(
@@ -89,7 +89,7 @@ async def _reconstruct(durable: StateStore, write: PastWrite) -> ReportedChange 
         owners = ChangeOwners({*(rollout.tenants or ())}, apps_of_keys(rollout.keys))
     elif completes := _COMPLETES.search(write.by.note):
         fields |= {"action": "rollout.complete", "rollout": completes[1]}
-    elif keeps := _KEEPS_GUARDS.match(write.by.note):
+    elif keeps := _ROLLS_BACK.match(write.by.note):
         fields |= {"action": "rollout.rolled_back", "rollout": keeps[1]}
     change = ReportedChange(
         gateway=gateway[:256],

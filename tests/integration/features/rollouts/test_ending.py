@@ -8,6 +8,8 @@ import pytest
 import pytest_asyncio
 
 from smartgw.features.apps.records import App
+from smartgw.features.changes.earlier_history import earlier_changes
+from smartgw.features.changes.history import ChangeLog
 from smartgw.features.rollouts import service
 from smartgw.features.rollouts.machine import RolloutMachine
 from smartgw.features.rollouts.records import RolloutState, active_rollouts, rollout_in
@@ -116,14 +118,41 @@ async def test_a_removed_user_and_a_changed_password_stay(gateway, ending):
     assert await visit(gateway, app, "bo:old") == "old"
 
 
-async def test_replacing_all_users_of_a_policy_admits_neither(gateway):
+async def test_a_lost_history_entry_of_kept_revocations_is_rebuilt(gateway):
+    old, new = page("old", people(anna="old", bo="old")), page("new", people(anna="old"))
+    rollout = await roll_back(gateway, await stage(gateway, "lost", old, new))
+    changes = await earlier_changes(gateway.core.store, ChangeLog(), time.time())
+    (change,) = (each for each in changes if each.generation == rollout["generation"])
+    assert (change.action, change.rollout) == ("rollout.rolled_back", rollout["id"])
+
+
+async def test_renaming_the_only_user_does_not_close_the_app(gateway):
     change = {"apps": {"swap": {"policy": "staff"}}, "rules": {"swap": page("old")}}
     staff = {"policies": {"staff": {"plugins": [people(anna="old")]}}}
     await gateway.ok("POST changes", change | staff)
     await roll_back(
         gateway, await start(gateway, {"policies": {"staff": {"plugins": [people(bo="old")]}}})
     )
-    assert [await visit(gateway, "swap", login) for login in ("anna:old", "bo:old")] == [401, 401]
+    assert [await visit(gateway, "swap", each) for each in ("anna:old", "bo:old")] == [401, "old"]
+
+
+async def test_a_revocation_follows_its_guard_into_a_policy(gateway):
+    await gateway.ok("POST changes", {"policies": {"team": {"plugins": [people(anna="new")]}}})
+    old, new = page("old", people(anna="old", bo="old")), page("new", {"policy": "team"})
+    await roll_back(gateway, await stage(gateway, "shared", old, new))
+    logins = ("anna:new", "anna:old", "bo:old")
+    assert [await visit(gateway, "shared", each) for each in logins] == ["old", 401, 401]
+
+
+async def test_a_user_who_is_removed_from_the_platform_stays_removed(gateway):
+    await gateway.ok("POST changes", {"apps": {"any": {}}, "rules": {"any": page("old")}})
+    await gateway.ok("POST changes", {"plugins": [people(anna="old", bo="old")]})
+    try:
+        await roll_back(gateway, await start(gateway, {"plugins": [OFFICE, people(anna="old")]}))
+        logins = ("anna:old", "bo:old")
+        assert [await visit(gateway, "any", each) for each in logins] == ["old", 401]
+    finally:
+        await gateway.ok("POST changes", {"plugins": [], "force": True})
 
 
 async def test_a_revocation_follows_its_guard_to_another_route(gateway):
