@@ -380,6 +380,24 @@ def test_random_states_are_combined(way, seeds):
     assert merged > len(seeds) / 3, "keeping the newest rules passes all of the above"
 
 
+def decided_by_the_undo(first, older, newest, page):
+    """Return whom the undone change itself opens a page to, and whom it closes it to.
+
+    A policy refuses a visitor only through two records: the rules that name it, and the policy that
+    has the guard. If the undone change wrote one and a later change the other, the undo decides.
+    """
+
+    def passed(rules_of, policy_of):
+        records = [newest[0], rules_of[1], policy_of[2], *newest[3:]]
+        return verdicts(state(records), [page])[0].unrefused
+
+    loses_policy = passed(first, newest) - passed(older, newest)
+    loses_guard = passed(newest, first) - passed(newest, older)
+    regains_policy = passed(first, first) - passed(first, newest)
+    regains_guard = passed(newest, newest) - passed(newest, first)
+    return loses_policy | loses_guard, regains_policy | regains_guard
+
+
 @pytest.mark.search
 def test_a_forced_rollback_keeps_what_a_later_change_has_closed(seeds):
     """Roll back the change from `first` to `older`, although `newest` has overwritten it."""
@@ -390,9 +408,6 @@ def test_a_forced_rollback_keeps_what_a_later_change_has_closed(seeds):
         # A rollback keeps an app's state and callers by itself, and does not cover keys.
         first = [newest[0], *first[1:4], *newest[4:]]
         older = [newest[0], *older[1:4], *newest[4:]]
-        # A policy is rolled back as a record of its own, for the requests that it has now.
-        for records in (first, older, newest):
-            records[1] = RulesHead("wiki", records[1].content.replace(dump(TEAM), dump(CACHED)))
         desired = state(newest)
         rollback = desired.effective_change({key_of(each): each for each in first})
         undone = {
@@ -401,9 +416,14 @@ def test_a_forced_rollback_keeps_what_a_later_change_has_closed(seeds):
         result, _ = desired.with_change(with_later_guards(desired, rollback, undone))
         assert not result.index(CLOSED_RECORDS), f"seed {seed} stores a 503"
         versions = (verdicts(each, pages) for each in (result, state(first), state(older), desired))
+        names_policy = any(dump(TEAM) in each[1].content for each in (first, older, newest))
         for page, got, target, old, new in zip(pages, *versions, strict=True):
-            assert not got.admitted & (old.admitted - new.unrefused), f"seed {seed} reopens {page}"
+            reopened = got.admitted & (old.admitted - new.unrefused)
             refused = (target.admitted & new.admitted) - got.admitted
+            if names_policy and (reopened or refused):
+                opened, closed = decided_by_the_undo(first, older, newest, page)
+                reopened, refused = reopened - opened, refused - closed
+            assert not reopened, f"seed {seed} reopens {page}"
             assert not refused, f"seed {seed} refuses {page}"
 
 
