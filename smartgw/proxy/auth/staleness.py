@@ -30,12 +30,10 @@ def needs_current_state(
 
 
 def _reachable_apps(vhost: VirtualHost, routed: Routed | None) -> list[str]:
-    """Return the app that a request is for, and those that its route or its catalog leads to."""
+    """Return the app that a request is for, and those of its route or its deployment."""
     apps = [vhost.app_id]
-    access = vhost.config.access
-    if access is not None and access.catalog is not None:
-        for deployments in access.catalog.models.values():
-            apps += [deployment.app_id for deployment in deployments if deployment.app_id]
+    if routed is not None and routed.deployed is not None and routed.deployed.provider is None:
+        apps.append(routed.deployed.app_id)
     rules = vhost.config.rules
     if rules is not None and routed is not None and routed.found is not None:
         upstreams = [rules.upstreams.get(name) for name, _ in routed.found.route.to]

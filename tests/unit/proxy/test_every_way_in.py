@@ -52,7 +52,9 @@ WAYS = {
     "a catalog": {
         "callers": ["anyone"],
         "protocol": "llm",
-        "catalog": {"models": {"chat": [{"id": "d", "app": "orders"}]}},
+        "catalog": {
+            "models": {"chat": [{"id": "d", "app": "orders"}], "other": [{"id": "d", "app": "a"}]}
+        },
     },
     "a peer": None,
 }

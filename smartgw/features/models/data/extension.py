@@ -50,7 +50,7 @@ class Metering(Extension):
 
     def __init__(self, proxy: Proxy, settings: Settings, random_key: bytes) -> None:
         self._meter = proxy.limits.meter
-        self._catalogs = Catalogs(settings, proxy.targets)
+        self._catalogs = Catalogs(settings, proxy.targets, proxy.filters.callers)
         models = ModelRouter(proxy, self._catalogs.cooldowns)
         responses = StoredResponses(proxy.targets, load_response_keys(settings, random_key))
         self.calls = CallMeter(settings, proxy, self._catalogs, responses, models)

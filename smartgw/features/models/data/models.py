@@ -16,6 +16,7 @@ from smartgw.features.models.data.fallback import CooldownKey, Cooldowns
 from smartgw.features.models.data.model_list import retrieved_model
 from smartgw.features.models.data.providers import key_line
 from smartgw.features.models.data.salts import salts_of
+from smartgw.proxy.auth.filter import Authenticator
 from smartgw.proxy.targets import Targets
 from smartgw.proxy.upstreams import is_guarded, skips_policy
 from smartgw.routing.access_config import LLM_IDLE_TIMEOUT, LlmConfig
@@ -55,8 +56,9 @@ class Catalogs:
         cooldowns: the model servers that calls avoid for now.
     """
 
-    def __init__(self, settings: Settings, targets: Targets) -> None:
+    def __init__(self, settings: Settings, targets: Targets, callers: Authenticator) -> None:
         self._targets = targets
+        self._callers = callers
         self.cooldowns = Cooldowns()
         self._key_line = lru_cache(_MAX_CACHED_KEYS)(partial(key_line, load_encryptor(settings)))
         # Without a cluster key, salts differ between processes but still isolate tenants.
@@ -141,6 +143,8 @@ class Catalogs:
     def _refusal(self, exchange: Exchange, deployment: Deployment) -> Reason | None:
         """Return why the guards of a deployment's app refuse a call, or None."""
         assert exchange.vhost is not None
+        if self._is_restricted_since(deployment):
+            return Reason.ACCESS_POLICY_STALE
         is_app = deployment.provider is None
         app = self._targets.snapshot.app(deployment.app_id) if is_app else None
         if app is None or not is_guarded(app) or skips_policy(exchange.vhost, app):
@@ -148,10 +152,21 @@ class Catalogs:
         refusal = self._targets.guards.refusal(exchange, app)
         return None if refusal is None else refusal.reason
 
+    def _is_restricted_since(self, deployment: Deployment) -> bool:
+        """Return whether this gateway has missed a change that restricts a deployment's app."""
+        missed = self._callers.stale
+        return (
+            missed is not None
+            and deployment.provider is None
+            and missed.restricts(deployment.app_id)
+        )
+
     def pin(self, exchange: Exchange, model: str, deployment: Deployment) -> Reason | None:
         """Pin a call to a deployment. Return the reason on failure, otherwise None."""
         catalog = exchange.vhost
         assert catalog is not None
+        if self._is_restricted_since(deployment):
+            return Reason.ACCESS_POLICY_STALE
         if self._target(catalog, deployment) is None:
             return Reason.NO_UPSTREAM
         routed = exchange.routed = exchange.routed or Routed(None, ())

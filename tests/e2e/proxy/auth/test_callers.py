@@ -431,7 +431,6 @@ def test_restricted_app_never_becomes_public(cluster: Cluster, gateway: Gateway)
     wait_until(lambda: send_request(gateway, host).status == 200, description="open")
 
 
-@pytest.mark.extended
 def test_restricted_apps_fail_closed_when_state_is_stale(tmp_path: Path) -> None:
     """Only restricted apps stop after a long shared state outage, and they recover
     afterward. Their WebSockets end.
