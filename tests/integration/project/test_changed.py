@@ -15,7 +15,8 @@ SOURCES = {
     "tests/e2e/app/test_start.py": "from smartgw_hosts.tasks import spawn",
     "tests/e2e/project/test_docs.py": "",
     "tests/support/gateway.py": "from tests.support import servers\nimport smartgw.base.errors",
-    "tests/support/servers.py": "",
+    "tests/support/servers.py": 'CASES = DATA / "routes/requests.jsonl"',
+    "tests/unit/conftest.py": "from tests.support import isolation",
 }
 
 
@@ -31,12 +32,17 @@ SOURCES = {
         ("tests/support/servers.py", "retries"),
         ("tests/unit/conftest.py", "router keys drain"),
         ("docs/features/routes.md", "docs"),
+        ("smartgw/proxy/auth/keys/cache.py", "keys retries"),
+        ("smartgw/proxy/files/page.html", "router retries"),
+        ("tests/support/isolation.py", "router keys drain"),
+        ("tests/data/routes/tables.json", "retries"),
+        ("requirements.lock", "router retries keys drain start docs"),
         ("README.md", "docs"),
     ],
 )
 def test_the_tests_of_a_file(file, expected):
     sources = {PurePath(name): text for name, text in SOURCES.items()}
-    found = changed.tests_of([PurePath(file)], sources)
+    found = changed.tests_of(PurePath(file), sources)
     assert {path.stem.removeprefix("test_") for path in found} == set(expected.split())
 
 

@@ -112,12 +112,30 @@ class TestRuns:
         assert (code, events) == (1, ["b"])
         assert "1 failed, 1 passed" in summary
 
+    @pytest.mark.parametrize(
+        "source",
+        [
+            "def test_it(subtests):\n    with subtests.test(): assert False",
+            "class Cycle:\n    def __del__(self): 1 / 0\n"
+            "def test_it():\n    cycle = Cycle(); cycle.self = cycle",
+        ],
+        ids=["a subtest", "a finalizer"],
+    )
+    def test_a_worker_loses_no_failure(self, project: Project, source: str) -> None:
+        project.write("test_a", source)
+        assert (
+            project.run("-n", "1", "-W", "error::pytest.PytestUnraisableExceptionWarning")[0] == 1
+        )
+
     def test_a_worker_that_is_stopped_early_cleans_up(self, project: Project) -> None:
         project.write(
             "test_a",
             "@pytest.fixture(scope='module')",
             "def server(): note('start'); yield; note('stop')",
-            "def test_it(server): note('wait'); time.sleep(600)",
+            "def test_1(server):",
+            "    try: note('wait'); time.sleep(600)",
+            "    except KeyboardInterrupt: pass",
+            "def test_2(server): note('too late')",
         )
         project.write(
             "test_b",

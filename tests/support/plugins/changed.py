@@ -2,7 +2,8 @@
 
 import re
 import subprocess
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator
+from itertools import islice
 from pathlib import Path, PurePath
 
 import pytest
@@ -10,24 +11,34 @@ import pytest
 from tests.support.plugins.tiers import LEVELS
 
 _SEPARATE_PACKAGES = ("certs", "dns", "hosts")
-_SELECTED = pytest.StashKey[set[Path]]()
+_AFFECT_EVERYTHING = ("pyproject.toml", "requirements.lock", "requirements-dev.lock")
+_DATA = PurePath("tests/data")
+_SELECTED = pytest.StashKey[dict[PurePath, set[Path]]]()
 
 
-def tests_of(changed: Collection[PurePath], sources: dict[PurePath, str]) -> set[PurePath]:
-    """Return the test files that check these files, given the Python sources below `tests`."""
-    found = set[PurePath]()
-    for file in changed:
-        folders = set(_folders_of(file))
-        found |= {path for path in sources if path == file or path.parent in folders}
-        if file.name == "conftest.py" or file.is_relative_to("tests/support/plugins"):
-            top = file.parent if file.name == "conftest.py" else PurePath("tests")
-            found |= {path for path in sources if path.is_relative_to(top)}
-        found |= _users_of(file, sources, seen=set())
-    return {path for path in found if path.name.startswith("test_")}
+def tests_of(file: PurePath, sources: dict[PurePath, str]) -> set[PurePath]:
+    """Return the test files that check a file, given the Python sources below `tests`."""
+    tests = {path for path in sources if path.name.startswith("test_")}
+    if file.name in _AFFECT_EVERYTHING:
+        return tests
+    affected = {file, *_users_of(file, sources, seen=set())}
+    if file.is_relative_to(_DATA) and file != _DATA:
+        name = re.compile(rf"[\"/]{re.escape(file.relative_to(_DATA).parts[0])}[\"/]")
+        for path in (path for path, text in sources.items() if name.search(text)):
+            affected |= {path, *_users_of(path, sources, seen=set())}
+    trees = {path.parent for path in affected if path.name == "conftest.py"}
+    if file.is_relative_to("tests/support/plugins"):
+        trees.add(PurePath("tests"))
+    folders = set(_mirrors_of(file, {path.parent for path in tests}))
+    return {
+        path
+        for path in tests
+        if path in affected or path.parent in folders or not trees.isdisjoint(path.parents)
+    }
 
 
-def _folders_of(file: PurePath) -> Iterator[PurePath]:
-    """Yield the folders that mirror a source file, or that test a file of the repository."""
+def _mirrors_of(file: PurePath, folders: set[PurePath]) -> Iterator[PurePath]:
+    """Yield, for each level, the nearest of these folders that mirrors a file outside `tests`."""
     top, *rest = file.parts
     if top == "tests":
         return
@@ -38,8 +49,9 @@ def _folders_of(file: PurePath) -> Iterator[PurePath]:
     else:
         mirror = PurePath("project", file.name)
     for level in LEVELS:
-        for folder in (mirror.with_suffix(""), mirror.parent):
-            yield PurePath("tests", level, folder)
+        nearest_first = (mirror.with_suffix(""), *mirror.parents)
+        candidates = (PurePath("tests", level, folder) for folder in nearest_first)
+        yield from islice(filter(folders.__contains__, candidates), 1)
 
 
 def _users_of(file: PurePath, sources: dict[PurePath, str], seen: set[PurePath]) -> set[PurePath]:
@@ -62,7 +74,10 @@ def _users_of(file: PurePath, sources: dict[PurePath, str], seen: set[PurePath])
 def changed_files(root: Path) -> list[PurePath]:
     """Return the files that differ from where this branch left main, committed or not."""
     names = b""
-    for command in ("diff --merge-base --name-only -z main", "ls-files -oz --exclude-standard"):
+    for command in (
+        "diff --merge-base --name-only --no-renames -z main",
+        "ls-files -oz --exclude-standard",
+    ):
         try:
             git = ["git", *command.split()]
             names += subprocess.run(git, cwd=root, capture_output=True, check=True).stdout
@@ -86,14 +101,22 @@ def pytest_configure(config: pytest.Config) -> None:
             PurePath(path.relative_to(root)): path.read_text()
             for path in root.glob("tests/**/*.py")
         }
-        config.stash[_SELECTED] = {root / path for path in tests_of(changed_files(root), sources)}
+        config.stash[_SELECTED] = {
+            file: {root / path for path in tests_of(file, sources)} for file in changed_files(root)
+        }
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    selected = config.stash.get(_SELECTED, None)
-    if selected is None or not collection_path.match("test_*.py") or collection_path in selected:
+    if _SELECTED not in config.stash or not collection_path.match("test_*.py"):
         return None
-    return True
+    is_selected = any(collection_path in tests for tests in config.stash[_SELECTED].values())
+    return None if is_selected else True
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    for file, tests in terminalreporter.config.stash.get(_SELECTED, {}).items():
+        if not tests:
+            terminalreporter.write_line(f"--changed found no tests for {file}", yellow=True)
 
 
 def pytest_sessionfinish(session: pytest.Session) -> None:

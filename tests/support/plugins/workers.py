@@ -5,17 +5,21 @@ Files start in the order of collection. They are never split, because the tests 
 on each other.
 """
 
+import gc
 import multiprocessing
 import os
+import select
 import signal
+import time
 from collections import deque
 from collections.abc import Sequence
-from itertools import groupby
+from contextlib import suppress
 from multiprocessing.connection import Connection, wait
 from pathlib import Path
 
 import pytest
 from _pytest.runner import runtestprotocol
+from _pytest.unraisableexception import collect_unraisable
 
 from tests.support import isolation
 from tests.support.plugins.ordering import runs_alone
@@ -28,6 +32,7 @@ WORKERS_PER_CORE = 3
 SLOW_WORKERS_PER_CORE = 2
 """Many slow and external tests start several machines, which takes more CPU time."""
 MAX_WORKERS = 12
+EXIT_SECONDS = 30.0
 
 type File = list[pytest.Item]
 
@@ -56,7 +61,10 @@ def count_workers(config: pytest.Config, files: Sequence[File]) -> int:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtestloop(session: pytest.Session) -> bool | None:
-    files = [list(items) for _, items in groupby(session.items, lambda item: item.path)]
+    by_path: dict[Path, File] = {}
+    for item in session.items:
+        by_path.setdefault(item.path, []).append(item)
+    files = list(by_path.values())
     count = count_workers(session.config, files)
     if not count or session.testsfailed or session.config.getoption("collectonly"):
         return None  # pytest's own loop also reports errors in the collection
@@ -67,7 +75,9 @@ def pytest_runtestloop(session: pytest.Session) -> bool | None:
         pool.run([n for n, file in enumerate(files) if not runs_alone(file)], count)
         pool.run([n for n, file in enumerate(files) if runs_alone(file)], 1)
     finally:
-        pool.close()
+        has_ended_well = pool.close()
+    if not has_ended_well:
+        raise session.Failed("a worker failed or hung after its last test, for example on a thread")
     return True
 
 
@@ -109,15 +119,21 @@ class Pool:
             if self._session.shouldfail:
                 raise self._session.Failed(self._session.shouldfail)
 
-    def close(self) -> None:
-        """End all workers. Those that are interrupted stop their servers first."""
-        for worker in self._idle:
-            worker.connection.send(None)
+    def close(self) -> bool:
+        """End all workers, which stop their servers first. Return whether they all ended well."""
+        workers = [*self._idle, *self._busy.values()]
         for worker in self._busy.values():
             os.kill(worker.process.pid, signal.SIGINT)
-        for worker in (*self._idle, *self._busy.values()):
+        for worker in workers:
+            with suppress(ConnectionError):
+                worker.connection.send(None)
+        deadline = time.monotonic() + EXIT_SECONDS
+        for worker in workers:
+            worker.process.join(max(0, deadline - time.monotonic()))
+            worker.process.kill()
             worker.process.join()
             worker.connection.close()
+        return not any(worker.process.exitcode for worker in workers)
 
     def _start(self, number: int) -> None:
         worker = self._idle.pop() if self._idle else Worker(self._session, self._files)
@@ -147,6 +163,7 @@ class Pool:
         del self._busy[worker.connection]
         worker.connection.close()
         worker.process.join()
+        nursery().kill_programs_of(worker.process.pid)
         message = (
             f"The worker exited with status {worker.process.exitcode} during this test, "
             f"so the file's other {len(worker.remaining)} tests did not run."
@@ -159,14 +176,20 @@ class Sender:
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
+        self._subtests: list[pytest.TestReport] = []
+
+    def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
+        self._subtests.append(report)
 
     @pytest.hookimpl(tryfirst=True)
     def pytest_runtest_protocol(self, item: pytest.Item, nextitem: pytest.Item | None) -> bool:
         config = item.config
+        self._subtests = []
+        setup, *others = runtestprotocol(item, log=False, nextitem=nextitem)
         self._connection.send(
             [
                 config.hook.pytest_report_to_serializable(config=config, report=report)
-                for report in runtestprotocol(item, log=False, nextitem=nextitem)
+                for report in (setup, *self._subtests, *others)
             ]
         )
         return True
@@ -187,10 +210,17 @@ def _work(
         capture.start_global_capturing()
         capture.suspend_global_capture()
     config.pluginmanager.register(Sender(connection))
+    stop = select.poll()
+    stop.register(connection, select.POLLIN)
     try:
         while (number := connection.recv()) is not None:
             file = files[number]
             for item, following in zip(file, [*file[1:], None], strict=True):
+                # The product's commands catch KeyboardInterrupt, but the request to stop remains.
+                if stop.poll(0):
+                    raise KeyboardInterrupt
                 config.hook.pytest_runtest_protocol(item=item, nextitem=following)
+        gc.collect()
+        collect_unraisable(config)
     except KeyboardInterrupt:
         files[0][0].session._setupstate.teardown_exact(None)

@@ -105,9 +105,13 @@ class ForkServer:
         env: Mapping[str, str] | None = None,
     ) -> int:
         """Start a program that writes to these descriptors, and return its PID."""
-        spec = {"command": list(command), "imported": can_fork(command)}
+        spec = {"command": list(command), "imported": can_fork(command), "owner": os.getpid()}
         context = {"cwd": str(cwd or os.getcwd()), "env": dict(os.environ if env is None else env)}
         return self.query({**spec, **context}, output, errors)
+
+    def kill_programs_of(self, owner: int) -> None:
+        """Kill what a worker has left running."""
+        self.query({"lost": owner})
 
     def query(self, message: dict[str, Any], *files: int) -> int:
         """Send a request to the fork server and return its reply."""
@@ -214,6 +218,7 @@ def main() -> None:
             current.save()
         os.register_at_fork(after_in_child=_save_coverage_on_signal)
     tempfile.tempdir = None  # Each program determines its own temporary directory.
+    owners: dict[int, int] = {}
     control_socket = socket.socket(fileno=os.dup(0))
     while True:
         text, files, _, _ = socket.recv_fds(control_socket, 1 << 20, 3)
@@ -222,6 +227,11 @@ def main() -> None:
         message = json.loads(text)
         if "ended" in message:
             reply = os.waitstatus_to_exitcode(os.waitpid(message["ended"], 0)[1])
+            del owners[message["ended"]]
+        elif "lost" in message:
+            reply = 0
+            for pid in (pid for pid, owner in owners.items() if owner == message["lost"]):
+                os.kill(pid, signal.SIGKILL)
         else:
             os.chdir(message["cwd"])
             _, output, errors = files
@@ -232,6 +242,7 @@ def main() -> None:
                 errors=errors,
                 imported=message["imported"],
             )
+            owners[reply] = message["owner"]
         with contextlib.suppress(BrokenPipeError):  # the test has timed out
             os.write(files[0], b"%d" % reply)
         for file in files:
