@@ -162,6 +162,7 @@ class AppConnection(asyncio.Protocol):
         self._spool: Spool | None = None  # the part of the body that waits for the app
         self._trailers: list[bytes] | None = None  # the end of the request, if it follows the spool
         self._body_to_come = 0  # bytes that the client has announced, and not passed on yet
+        self._is_body_open = False  # the end of the request has not been written
         self._awaits_continue = False
         self._is_accepted = False  # the response has a 2xx status
         self._withheld: Callable[[], None] | None = None  # delivers the last part of the response
@@ -194,6 +195,7 @@ class AppConnection(asyncio.Protocol):
         self._salt = range(0) if provider is None else provider.omitted_salt(request)
         self._body_sent = 0
         self._body_to_come = request.length
+        self._is_body_open = request.length != 0
         self._awaits_continue = request.expect
         self._write(head if provider is None else provider.rewrite_request(head, time.monotonic()))
 
@@ -245,7 +247,9 @@ class AppConnection(asyncio.Protocol):
             self._call_later(0.0, self._deliver_withheld)
         if self._spool is not None:
             self._trailers = trailers
-        elif self._request is not None and self._request.length == CHUNKED:
+            return
+        self._is_body_open = False
+        if self._request is not None and self._request.length == CHUNKED:
             self._write(last_chunk(forwardable_trailers(trailers)))
 
     def _write(self, data: bytes) -> None:
@@ -257,8 +261,10 @@ class AppConnection(asyncio.Protocol):
         """Detach the client, and pool the connection if the exchange was `clean` and complete."""
         self._client = None
         self._withheld = None
-        if not clean or self.transport.is_closing():
+        if self.transport.is_closing():
             self.transport.abort()
+        elif not clean:
+            self._cancel()
         elif self._spool is not None or self.transport.get_write_buffer_size():
             # An app may acknowledge a request first, and read its body afterward.
             self._finish_request(self.transport.close)
@@ -269,11 +275,16 @@ class AppConnection(asyncio.Protocol):
         else:
             self.transport.abort()
 
-    def break_off(self) -> None:
-        """End an incomplete request once the app has what there is of it.
+    def _cancel(self) -> None:
+        """Close at once. Without a reset, many WSGI apps take a short body for a complete one."""
+        is_refused = self._body is not None and not self._is_accepted
+        if not is_refused and (self._is_body_open or self.transport.get_write_buffer_size()):
+            reset(self.transport)
+        else:
+            self.transport.abort()
 
-        It ends with a reset, because many WSGI apps take a short body for a complete one otherwise.
-        """
+    def break_off(self) -> None:
+        """Reset an incomplete request once the app has what there is of it."""
         self._finish_request(partial(reset, self.transport))
 
     def _finish_request(self, close: Callable[[], None]) -> None:

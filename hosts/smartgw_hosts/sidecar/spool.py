@@ -76,13 +76,13 @@ class Spool:
         space, size = self._space, len(self._memory)
         if self._written + size > space.max_on_disk - space.on_disk - size:
             raise OSError(f"other uploads have {space.on_disk >> 20} MiB of files")
+        # The app may need this disk too.
+        directory = tempfile.gettempdir()
+        if shutil.disk_usage(directory).free < space.on_disk + size + _DISK_RESERVE_BYTES:
+            raise OSError(f"{directory} is nearly full")
         if self._file is None:
             if space.files >= MAX_FILES:
                 raise OSError(f"other uploads have {space.files} files")
-            # The app may need this disk too.
-            directory = tempfile.gettempdir()
-            if shutil.disk_usage(directory).free < space.on_disk + size + _DISK_RESERVE_BYTES:
-                raise OSError(f"{directory} is nearly full")
             self._file = tempfile.TemporaryFile(buffering=0)  # noqa: SIM115 - `close` closes it
             space.files += 1
         while self._memory:

@@ -181,10 +181,14 @@ class Upload:
         """Give the app what has arrived from a visitor who has left, so that it can resume there.
 
         After a long silence, that could overwrite what the visitor has sent again in the meantime.
-        A complete request is canceled, like any other.
+        A Unix socket has no reset to mark the body as incomplete. A complete request is canceled,
+        like any other.
         """
+        provider = self._pool.provider
+        can_reset = provider is None or not provider.address.socket
         is_recent = time.monotonic() - self._received_at < STALE_SECONDS
-        if self._is_complete or not (self._spool.size and is_recent):
+        is_partial = not self._is_complete and self._spool.size not in (0, self._request.length)
+        if not (is_partial and is_recent and can_reset):
             self.release()
             return
         self._stop_collecting()

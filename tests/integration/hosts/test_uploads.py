@@ -1,5 +1,6 @@
 """A sidecar collects uploads before they reach the app."""
 
+import asyncio
 import contextlib
 import errno
 import io
@@ -17,12 +18,17 @@ from unittest.mock import Mock
 import pytest
 
 from smartgw_hosts.http.chunked import chunk, last_chunk
+from smartgw_hosts.http.heads import RequestHead, parse_request
 from smartgw_hosts.sidecar import spool, uploads
-from smartgw_hosts.sidecar.app_connection import APP_STALL_SECONDS
+from smartgw_hosts.sidecar.app_connection import APP_STALL_SECONDS, BOUNDS, SIDECAR_HEADERS
+from smartgw_hosts.sidecar.options import read_app_address
+from smartgw_hosts.sidecar.provider import Provider
+from smartgw_hosts.sidecar.upstream import AppPool
 from tests.support.apps.upstreams import per_request
 from tests.support.gateways.gateway import wait_until
 from tests.support.hosts.sidecar_client import GET, app_with_sidecar
-from tests.support.processes.servers import WAIT_TIMEOUT
+from tests.support.hosts.sidecars import sidecar
+from tests.support.processes.servers import WAIT_TIMEOUT, free_port
 
 BODY = random.Random(1).randbytes(102_400)
 CHUNKED_HEAD = b"PUT / HTTP/1.1\r\nHost: s\r\nTransfer-Encoding: chunked\r\n\r\n"
@@ -31,6 +37,10 @@ CHUNKED_HEAD = b"PUT / HTTP/1.1\r\nHost: s\r\nTransfer-Encoding: chunked\r\n\r\n
 def head(length: int = len(BODY), *lines: str) -> bytes:
     fields = ("PUT /upload HTTP/1.1", "Host: s", f"Content-Length: {length}", *lines, "", "")
     return "\r\n".join(fields).encode()
+
+
+def parsed(raw: bytes) -> RequestHead:
+    return parse_request(raw.removesuffix(b"\r\n\r\n"), SIDECAR_HEADERS, BOUNDS)
 
 
 def echo(connection, request) -> None:
@@ -102,6 +112,68 @@ def test_the_app_gets_the_start_of_an_abandoned_upload_and_then_an_error(leave: 
         assert received.get(timeout=WAIT_TIMEOUT)
 
 
+def test_a_streamed_body_that_breaks_off_ends_with_an_error() -> None:
+    """After a clean end of file, a WSGI app would take the start for the whole body."""
+    endings = queue.SimpleQueue()
+
+    def read(connection, request) -> None:
+        try:
+            connection.read_body(request)
+        except (ConnectionResetError, EOFError) as error:
+            endings.put((type(error), connection.buffer))
+            raise
+
+    with serving(read) as (app, _, client, _):
+        client.send(head(4, "Upload-Offset: 0") + b"ab")
+        wait_until(lambda: app.requests)
+        client.close()
+        assert endings.get(timeout=WAIT_TIMEOUT) == (ConnectionResetError, b"ab")
+
+
+@pytest.mark.parametrize("size", [4, 15 << 20], ids=["sent", "more than the sockets can buffer"])
+async def test_a_canceled_request_ends_with_an_error_if_the_app_lacks_a_part(size: int) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        connection = await AppPool(*listener.getsockname()).connect()
+        connection.send_request(None, parsed(head(size)), head(size))
+        connection.send_body(bytes(size))
+        connection.send_end([])
+        await asyncio.sleep(0)  # uvloop writes at the end of an iteration
+        connection.release(clean=False)
+        with listener.accept()[0] as app, app.makefile("rb") as received:
+            app.settimeout(WAIT_TIMEOUT)
+            if size == 4:
+                assert await asyncio.to_thread(received.read) == head(size) + bytes(size)
+            else:
+                with pytest.raises(ConnectionResetError):
+                    await asyncio.to_thread(received.read)
+
+
+def test_an_abandoned_upload_does_not_go_to_a_unix_socket(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Such a socket has no reset."""
+    monkeypatch.chdir(tmp_path)  # The absolute path may be too long for a socket.
+    provider = Provider(read_app_address("unix:app.sock"))
+    with socket.socket(socket.AF_UNIX) as listener, sidecar(1, provider=provider) as running:
+        listener.bind("app.sock")
+        listener.listen()
+        wait_until(lambda: running.sidecar.pool.up)
+        with running.connect() as client:
+            client.send(head(4) + b"ab")
+            wait_until(lambda: running.sidecar.uploads.free == uploads.BUDGET_BYTES - 2)
+        wait_until(lambda: running.sidecar.uploads.free == uploads.BUDGET_BYTES)
+        assert running.sidecar.pool.last_sent == 0
+
+
+async def test_an_abandoned_upload_with_all_of_its_bytes_is_canceled() -> None:
+    """In a tunnel, the end of the stream can follow the last byte."""
+    budget, pool = uploads.UploadBudget(), AppPool("127.0.0.1", free_port())
+    upload = budget.begin(pool, parsed(head(4)), head(4), Mock())
+    upload.add(b"abcd")
+    upload.abandon()
+    assert (budget.deliveries, budget.free) == (set(), uploads.BUDGET_BYTES)
+
+
 def test_an_upload_that_went_silent_does_not_overwrite_its_repetition(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -137,6 +209,16 @@ def test_uploads_beyond_the_memory_wait_in_files(tmp_path: Path) -> None:
             visitor.send(body[-1:])
             is_intact = visitor.read_response().body == body
             assert is_intact
+
+
+@pytest.mark.usefixtures("little_memory")
+def test_growing_files_leave_room_on_the_disk(monkeypatch: pytest.MonkeyPatch) -> None:
+    space, capacity = spool.SpoolSpace(0, 1 << 30), 40 << 20
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: Mock(free=capacity - space.on_disk))
+    with contextlib.closing(spool.Spool(space)) as upload:
+        while upload.size < uploads.MAX_UPLOAD_BYTES and upload.make_room():
+            upload.append(bytes(1 << 20))
+        assert 0 < space.on_disk <= 8 << 20
 
 
 class SmallFile(io.BytesIO):
