@@ -24,6 +24,8 @@ _BOUND_TO: Final = {"127.0.0.1": ("127.0.0.1", "0.0.0.0", "::"), "::1": ("::1", 
 """The addresses of the sockets that can get a connection, in the kernel's order of preference."""
 _SOCKET_TABLES: Final = ("/proc/net/tcp", "/proc/net/tcp6")
 _LISTENING: Final = "0A"
+_ANY_USER: Final = 65_534
+"""A user namespace shows every user from outside under this ID, which is also that of `nobody`."""
 # Reading the kernel's tables can take milliseconds, so it is not done for each connection.
 _SECONDS_BETWEEN_READS_WHILE_UP: Final = 10.0
 _SECONDS_BETWEEN_READS_WHILE_DOWN: Final = 1.0
@@ -125,7 +127,7 @@ class LoopbackAddresses:
         """After a refused connection, move to the other address if the app is there."""
         ip, owner, now = self.settled(port), self._owners.get(port), time.monotonic()
         is_due = now >= self._read_while_down + _SECONDS_BETWEEN_READS_WHILE_DOWN
-        if ip is None or owner is None or not is_due:
+        if ip is None or owner in (None, _ANY_USER) or not is_due:
             return False
         self._read_while_down = now
         listeners, other = read_listeners(port), _OTHER_ADDRESS[ip]

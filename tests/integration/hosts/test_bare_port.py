@@ -11,6 +11,7 @@ import pytest
 
 from smartgw.machine.init.apps import AppOption
 from smartgw_hosts.resolver import app_lookup
+from smartgw_hosts.sidecar import loopback
 from smartgw_hosts.sidecar.model_servers import read_server
 from smartgw_hosts.sidecar.options import expand_port, read_app_address
 from smartgw_hosts.sidecar.provider import Provider
@@ -108,6 +109,18 @@ async def test_a_host_follows_its_app_but_not_another_user(
         file.write_text(saved.replace(f"uid={os.getuid()}", f"uid={os.getuid() + 1}"))
         with pytest.raises(ConnectionRefusedError):
             await reached_address(start_host(port, file))
+
+
+def test_users_outside_the_user_namespace_are_not_taken_for_one(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """A rootless container on the machine's network sees all of them under one number."""
+    addresses = loopback.LoopbackAddresses()
+    for ip in ("127.0.0.1", "::1"):
+        listeners = {ip: loopback.Listener(ip, 65_534)}
+        monkeypatch.setattr(loopback, "read_listeners", Mock(return_value=listeners))
+        addresses.connected(8000, ip)
+    assert not addresses.follow(8000)
 
 
 def test_a_machine_without_ipv6_tries_only_ipv4(monkeypatch: pytest.MonkeyPatch) -> None:
