@@ -216,7 +216,10 @@ def _read_items(item: Any, folder: Path) -> list[Any]:
     if not is_file or "-----BEGIN" in content:
         return [content]
     lines = (line.strip() for line in content.splitlines())
-    return [line for line in lines if line and not line.startswith("#")]
+    items = [line for line in lines if line and not line.startswith("#")]
+    if not items:  # a failed download must not lift a restriction
+        raise CommandError(f"{folder / item[1:]} has no items; add some, or leave the file out")
+    return items
 
 
 def prune_options(args: argparse.Namespace) -> dict[str, Any]:

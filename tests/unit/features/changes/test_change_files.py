@@ -78,3 +78,10 @@ def test_a_file_in_a_list_has_an_item_on_each_line(tmp_path):
     read = read_references(values, tmp_path)
     assert read["list"] == ["cloudflare", "192.0.2.0/24", "2001:db8::/32", "@at", pem]
     assert read["text"].startswith("# CDN")
+
+
+@pytest.mark.parametrize("text", ["", "# CDN\n\n"])
+def test_a_file_without_items_does_not_empty_a_list(tmp_path, text):
+    (tmp_path / "ips.txt").write_text(text)
+    with pytest.raises(CommandError, match=r"ips\.txt has no items"):
+        read_references({"list": ["@ips.txt"]}, tmp_path)
