@@ -362,10 +362,10 @@ class TokensApi(Endpoints, tag="tokens"):
     async def create_api_token(self, call: ApiRequest, body: ApiTokenWrite) -> Reply:
         """Create an API token.
 
-        The token cannot have a permission that the caller lacks, or expire later than the caller's
-        own token. Its secret is returned only in this response. A platform token with `write`
-        needs no `admin` to create a customer's token: one that has `tenant` or `apps`, and at most
-        the permissions `read`, `write` and `domains`.
+        The token cannot have a permission that the caller lacks. Its secret is returned only in
+        this response. A platform token with `write` needs no `admin` to create a customer's token:
+        one that has `tenant` or `apps`, and at most the permissions `read`, `write` and `domains`.
+        Only such a token can expire later than the caller's own.
         """
         now = time.time()
         secret = generate_token(body.name)
