@@ -24,6 +24,7 @@ FILE_NAME: Final = "sign-outs.json"
 _MAX_SESSIONS: Final = 1_000
 
 EndLinkSession = Callable[[ConfigState, LinkSession], StateChange]
+"""Plans to end the session of a sign-in link."""
 
 _log = logging.getLogger(__name__)
 

@@ -68,8 +68,6 @@ _OIDC_PATH: Final = "/api/v3/sign-in/oidc"
 _NOT_OFFERED: Final = ResponseSpec(404, "This address offers no single sign-on.")
 _PROVIDER_FAILED: Final = ResponseSpec(502, "The identity provider is unavailable.")
 
-"""Plans to end the session of a sign-in link."""
-
 _log = logging.getLogger(__name__)
 
 

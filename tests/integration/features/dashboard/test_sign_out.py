@@ -6,6 +6,7 @@ import pytest
 import pytest_asyncio
 
 from smartgw.control.api.authentication import Operator
+from smartgw.features.credentials.tokens.pending_sign_outs import PendingSignOuts
 from smartgw.state.interface import StateUnavailable
 from tests.support.in_process.gateway import in_process_gateway
 
@@ -24,10 +25,10 @@ def new_token(gateway, creator=None):
 
 
 @pytest.mark.parametrize("creator", [None, Operator.caller], ids=["read", "write"])
-async def test_the_shared_state_ends_only_that_session(gateway, creator):
+async def test_the_shared_state_ends_only_that_session(gateway, creator, monkeypatch):
     token, other = new_token(gateway, creator), new_token(gateway, creator)
     assert (await gateway.call("DELETE sessions/current", token=token)).status == 204
-    gateway.core.credentials.page._ended_here.clear()  # as on another gateway
+    monkeypatch.setattr(PendingSignOuts, "has_ended", lambda *_: False)  # as on another gateway
     assert (await gateway.call("GET apps", token=token)).status == 401
     assert (await gateway.call("GET apps", token=other)).status == 200
 
