@@ -249,7 +249,13 @@ class DestinationGuards:
             methods = _methods(own, overrides, request.method)
             servers = servers_of(destination.app_id, destination.upstream)
             guards = protection.guards_on_detours(
-                page, routed.found, visit.target, methods, servers, one_spelling=one_spelling
+                page,
+                routed.found,
+                visit.target,
+                methods,
+                servers,
+                one_spelling=one_spelling,
+                is_automatic=self._targets.is_automatic(exchange.hostname),
             )
             yield visit, list(guards)
         if destination.app_id == own.app_id:

@@ -625,8 +625,12 @@ class Filters:
         """Return whether a request may reach a page or an app with guards other than its own."""
         request, config = exchange.request, vhost.config
         protection = config.protection
-        if protection is not None and protection.may_detour(found, request.method, request.target):
-            return True
+        if protection is not None:
+            is_automatic = protection.guards_named_pages and self._targets.is_automatic(
+                exchange.hostname
+            )
+            if protection.may_detour(found, request.method, request.target, is_automatic):
+                return True
         if found is None or config.rules is None or not config.rules.apps:
             return False
         for app_id in config.rules.apps.get(found.route.name, ()):

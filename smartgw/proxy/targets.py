@@ -354,6 +354,10 @@ class Targets(TargetSource):
         kind = BALANCED if exchange.target is None else exchange.target.selector
         return self.selectors[kind]
 
+    def is_automatic(self, hostname: bytes) -> bool:
+        """Return whether a hostname is an app's name under a base domain."""
+        return hostname.partition(b".")[2] in self.snapshot.bases
+
     def table_of(self, exchange: Exchange) -> Snapshot:
         """Return the current routing table for a request, honoring its rollout variant."""
         return self.snapshot if exchange.variant is None else exchange.variant.table()

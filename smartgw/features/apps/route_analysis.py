@@ -15,6 +15,7 @@ from smartgw.routing.rules.index import (
     hostname_keys,
 )
 from smartgw.routing.rules.paths import PathPattern, segments_of
+from smartgw.routing.rules.protection import Protection
 from smartgw.routing.rules.table import RouteMiss, RouteTable
 
 _AGENT: Final = b"user-agent"
@@ -126,12 +127,18 @@ class RouteAdvice:
 
 
 def route_warnings(table: RouteTable) -> Iterator[RouteAdvice]:
-    """Yield warnings about unreachable routes, suspicious paths and a missing catch-all."""
+    """Yield warnings about unreachable routes, partial guards, odd paths and no catch-all."""
     for route, other in shadowed_routes(table).items():
         message = (
             f"route {route} is unreachable: it is shadowed by the higher-priority route {other}"
         )
         yield RouteAdvice(route, message, other)
+    for route in Protection(table).partly_guarded():
+        message = (
+            f"route {route} leaves its paths open at any other hostname or custom domain that you "
+            "give the app; to guard them there too, remove hostnames from its match"
+        )
+        yield RouteAdvice(route, message)
     for rule in table.rules.routes:
         segments = [segment for match in rule.matches for segment in match.path.segments]
         variable = next(filter(_FOREIGN_VARIABLE.match, segments), None)

@@ -2,8 +2,8 @@
 
 A route's guards are written for the request that a client sends, but they protect what the server
 does with it. A request takes a detour if it reaches the same page through another route: by a
-rewritten path, a method override, a file extension, a model call's other spelling, another
-hostname, or a route of another app.
+rewritten path, a method override, a file extension, a model call's other spelling, the app's
+name under a base domain, or a route of another app.
 """
 
 import re
@@ -92,6 +92,7 @@ class Protection:
     Attributes:
         is_empty: the rules turn nobody away.
         methods: every method that the routes may treat differently from POST.
+        guards_named_pages: a guard names a hostname and a path.
     """
 
     def __init__(self, table: RouteTable) -> None:
@@ -156,7 +157,9 @@ class Protection:
             and _hostname_of(row) not in private
         ]
         self._named = RouteIndex(named, fold=True) if named else None
+        self._named_rows = named
         self._named_marks = {_landmark(row.match.path) for row in named}
+        self.guards_named_pages = bool(named)
         self._guards_calls = not table.rules.literal_paths and (
             bool(self._relocations) or any(map(_may_name_calls, paths))
         )
@@ -164,6 +167,21 @@ class Protection:
     def describes(self, table: RouteTable) -> bool:
         """Return whether these are the guards of that very table."""
         return self._table is table
+
+    def partly_guarded(self) -> list[str]:
+        """Return the routes whose guard a catch-all route lacks at the app's other hostnames."""
+        unnamed = [row for row in self._table.rows if not _hostname_of(row)]
+        defaults = [row.route for row in unnamed if _is_catch_all(row.match)]
+        opened: Servers = frozenset().union(
+            *(self._servers[route.name] for route in defaults if not self._is_private(route))
+        )
+        decided = {_paths_of(row.match.path) for row in unnamed}
+        names = [
+            row.route.name
+            for row in self._named_rows
+            if _paths_of(row.match.path) not in decided and self._servers[row.route.name] & opened
+        ]
+        return list(dict.fromkeys(names))
 
     def _is_private(self, route: Route) -> bool:
         return route.name in self._closed or any(each.is_selective for each in route.plugins)
@@ -208,14 +226,20 @@ class Protection:
             self._rewrites_without_routes if found is None else found.route.name in self._rewriting
         )
 
-    def may_detour(self, found: FoundRoute | None, method: bytes, target: bytes) -> bool:
-        """Return False, quickly, for most of the requests that only meet their route's guards."""
+    def may_detour(
+        self, found: FoundRoute | None, method: bytes, target: bytes, is_automatic: bool
+    ) -> bool:
+        """Return False, quickly, for most of the requests that only meet their route's guards.
+
+        For `is_automatic`, see `guards_on_detours`.
+        """
         if self._is_rewritten(found):
             return True
         path, _, query = target.partition(b"?")
         if self._table.restricts_methods and (query or method == b"POST"):
             return True
-        marks = () if found is None or _names_hostname(found.match) else self._named_marks
+        is_unnamed = is_automatic and found is not None and not _names_hostname(found.match)
+        marks = self._named_marks if is_unnamed else ()
         has_aliases = self._stems or self._has_any_stem or self._relocations or self._guards_calls
         if not (has_aliases or marks):
             return False
@@ -241,6 +265,7 @@ class Protection:
         servers: Servers,
         *,
         one_spelling: bool,
+        is_automatic: bool,
     ) -> Iterator[PageGuard]:
         """Yield the guards of the pages that a request to this app reaches. Raises PageClosed.
 
@@ -249,6 +274,9 @@ class Protection:
             sent_target: the target that `servers` receive.
             overrides: the methods that the servers may use instead of the request's.
             one_spelling: the servers tell a model call with `/v1` from one without it.
+            is_automatic: the request came by a name that the gateway adds. A name that the app
+                was given may be another site, such as production beside staging, so the guards of
+                other hostnames leave it alone.
         """
         is_rewritten = self._is_rewritten(found) and sent_target != received.target
         if found is None:
@@ -274,10 +302,11 @@ class Protection:
             aliases += [sent_target, *self._without_extensions(sent_target, None)]
         if len(aliases) * len(methods) > _MAX_LOOKUPS:
             raise PageClosed(Reason.AMBIGUOUS_PATH)
-        for target in aliases if is_rewritten else (received.target, *aliases):
-            for method in methods:
-                page = received._replace(method=method, target=target)
-                yield from self._guards_on_other_hostnames(page, servers)
+        if is_automatic:
+            for target in aliases if is_rewritten else (received.target, *aliases):
+                for method in methods:
+                    page = received._replace(method=method, target=target)
+                    yield from self._guards_on_other_hostnames(page, servers)
         for target in aliases:
             for method in methods:
                 other = self._find_for(received._replace(method=method, target=target), servers)
@@ -312,7 +341,7 @@ class Protection:
             other = self._find_for(page._replace(hostname=hostname), servers)
             if other is None or not (_names_hostname(other.match) and _has_path(other.match)):
                 continue
-            if own is None or not _has_same_paths(own.match.path, other.match.path):
+            if own is None or _paths_of(own.match.path) != _paths_of(other.match.path):
                 yield from self._guards_of(other.route, other)
 
     def guards_for_other_apps(
@@ -327,7 +356,13 @@ class Protection:
         if self._table.error_statuses(found.route):
             raise PageClosed(Reason.NO_UPSTREAM)  # such as a 503 during maintenance
         yield from self.guards_on_detours(
-            page, found, page.target, overrides, self._hosts, one_spelling=one_spelling
+            page,
+            found,
+            page.target,
+            overrides,
+            self._hosts,
+            one_spelling=one_spelling,
+            is_automatic=True,
         )
         is_served_by_hosts = self._hosts <= self._servers[found.route.name]
         if not is_served_by_hosts and self._is_for_some_clients(page, self._hosts):
@@ -501,9 +536,9 @@ def _has_path(match: RouteMatch) -> bool:
     return bool(match.path.segments or match.path.regex)
 
 
-def _has_same_paths(one: PathPattern, other: PathPattern) -> bool:
-    patterns = [each.regex and each.regex.text for each in (one, other)]
-    return one.segments == other.segments and patterns[0] == patterns[1]
+def _paths_of(path: PathPattern) -> tuple[Segments, object]:
+    """Return a value that is equal for patterns of the same paths."""
+    return path.segments, None if path.regex is None else path.regex.text
 
 
 def _names_hostname(match: RouteMatch) -> bool:

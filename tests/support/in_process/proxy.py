@@ -14,7 +14,7 @@ from smartgw.features.models.data.extension import Metering
 from smartgw.proxy.app_rules import with_compiled_rules
 from smartgw.proxy.auth.api_keys import ApiKey, api_key_digest, format_api_key
 from smartgw.proxy.proxy import Proxy
-from smartgw.routing.table import AppUpdate, HostUpdate, RoutingTable
+from smartgw.routing.table import AppUpdate, DomainUpdate, HostUpdate, RoutingTable
 from smartgw.settings.gateway import Settings
 from smartgw.telemetry.counters import Counters
 from smartgw.transport.client_address import ClientAddress, ForwardedHeaders, ForwardVerifier
@@ -94,7 +94,7 @@ class InProcessProxy:
         self._table.apply((host,), ())
         self.proxy.targets.snapshot = self._table.snapshot
 
-    def put_update(self, update: AppUpdate) -> None:
+    def put_update(self, update: AppUpdate | DomainUpdate) -> None:
         """Apply an update from the shared state. The app keeps its hosts."""
         self._table.register([update], ())
         self.proxy.targets.snapshot = self._table.publish()
@@ -117,11 +117,12 @@ class InProcessProxy:
         client: str = "192.0.2.1",
         inside: bool = False,
         body: bool = False,
+        hostname: str = "",
     ) -> Exchange:
         """Build a request without passing it to the proxy. With `body`, it has not ended yet."""
         address = ClientAddress(ForwardedHeaders("c1", ()), self.verifier, b"http", client)
         address.private = inside
-        lines = [f"{request} HTTP/1.1", f"Host: {app_id}.apps.example"]
+        lines = [f"{request} HTTP/1.1", "Host: " + (hostname or f"{app_id}.apps.example")]
         lines += [f"{name}: {value}" for name, value in (headers or {}).items()]
         head = parse_request("\r\n".join(lines).encode(), self.proxy.request_names, HeadLimits())
         now = asyncio.get_running_loop().time()

@@ -7,8 +7,10 @@ from typing import Any, cast
 
 import pytest
 
+from smartgw.features.apps.route_analysis import route_warnings
 from smartgw.proxy.explain import ExplainRequest, Explanation
 from smartgw.proxy.plugins.scrypt import hash_password
+from smartgw.routing.table import DomainUpdate
 from smartgw_hosts.http.heads import HeadLimits
 from tests.support.in_process.local_plane import until
 from tests.support.in_process.proxy import ADMITTED, InProcessProxy, bearer
@@ -535,6 +537,45 @@ async def test_a_guard_that_names_another_hostname(
         assert await outcome(gateway, "shop", request_line, STAFF) == ADMITTED
         if routes[-1] is REST:
             assert await outcome(gateway, "front", request_line) == expected
+
+
+@pytest.mark.parametrize("hostname", ["www.example", "customer.example"])
+async def test_a_guard_for_staging_leaves_production_open(hostname: str) -> None:
+    gateway = InProcessProxy()
+    api = matching(hostnames=["staging.example"], prefix="/api")
+    gateway.put_app("shop", rules=rules(api, V1, REST))
+    for name in ("staging.example", hostname):
+        gateway.put_update(DomainUpdate(name, "shop", is_labeled=name != "customer.example"))
+    for path in ("/api/orders", "/api.json", "/v1/api"):
+        assert await gateway.send("shop", request=f"GET {path}", hostname=hostname) == ADMITTED
+        for guarded_name in ("staging.example", "shop.apps.example", "SHOP.apps.example.:443"):
+            result = await gateway.send("shop", request=f"GET {path}", hostname=guarded_name)
+            assert result == "ip_denied"
+    routed = gateway.host.received[0].routed
+    assert routed is not None
+    assert not routed.is_indirect, "production's requests need no second look"
+
+
+@pytest.mark.parametrize(
+    ("routes", "is_warned"),
+    [
+        ([SHOP_ADMIN, REST], True),
+        ([ADMIN, REST], False),
+        ([STAFF_SITE, REST], False),
+        ([SHOP_ADMIN, REST | {"plugins": OFFICE}], False),
+        ([SHOP_ADMIN, REST | {"to": "legacy"}], False),
+        ([SHOP_ADMIN, route("own", {"prefix": "/admin"}), REST], False),
+    ],
+)
+async def test_a_guard_that_leaves_hostnames_open_gets_a_warning(
+    routes: list[Json], is_warned: bool
+) -> None:
+    gateway = InProcessProxy()
+    gateway.put_app("shop", rules=rules(*routes))
+    app = gateway.proxy.targets.snapshot.app("shop")
+    assert app is not None
+    assert app.config.rules is not None
+    assert [each.route for each in route_warnings(app.config.rules)] == ["admin"] * is_warned
 
 
 async def test_a_public_hostname_can_hide_a_page_of_the_private_ones() -> None:
