@@ -37,6 +37,7 @@ def pages(connection: Connection, request: Request) -> None:
 def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PrivateSite]:
     with run_private_site(tmp_path_factory.mktemp("origins")) as site:
         site.put("tenants/rival", {})
+        site.put("apps/neighbor", {"tenant": "rival"})
         yield site
 
 
@@ -45,7 +46,6 @@ async def test_a_login_returns_but_a_neighbor_cannot_write(
     site: PrivateSite, order: tuple[str, ...]
 ) -> None:
     shop = site.app(None, per_request(pages))
-    site.put("apps/neighbor", {"tenant": "rival"})
     neighbor = shop.replace(urlsplit(shop).netloc.partition(".")[0], "neighbor")
     with (
         closing(Upstream(per_request(pages))) as server,
@@ -82,3 +82,49 @@ async def test_a_login_returns_but_a_neighbor_cannot_write(
                     expected = REFUSED
                 await tab.page.command("Page.navigate", url=url)
                 await tab.wait_text(expected)
+
+
+UPLOAD_PAGE = """<form method="post" enctype="multipart/form-data" action="%s">
+<input type="file" name="file"></form><script>
+const files = new DataTransfer();
+files.items.add(new File(["~".repeat(%d)], "scan.pdf"));
+document.forms[0].file.files = files.files;
+document.forms[0].submit();
+</script>"""
+
+
+@pytest.mark.parametrize("flags", [(), ("--disable-http2",)], ids=["http2", "http1"])
+async def test_a_repeated_upload_arrives_once_and_whole(
+    site: PrivateSite, flags: tuple[str, ...]
+) -> None:
+    size = 24_000_000
+    uploads: list[tuple[str, int]] = []
+
+    def receive(connection: Connection, request: Request) -> None:
+        is_upload = request.method == "POST"
+        position = len(uploads)
+        if is_upload:
+            uploads.append(("incomplete", 0))
+        body = connection.read_body(request).body
+        if is_upload:
+            uploads[position] = request.raw_target.decode(), body.count(b"~")
+        connection.reply(b"received", "200 OK", "Content-Type: text/html")
+
+    shop = site.app(None, per_request(receive))
+    page = (UPLOAD_PAGE % (f"{shop}upload?a=%2F", size)).encode()
+
+    def send_form(connection: Connection, request: Request) -> None:
+        connection.reply(page, "200 OK", "Content-Type: text/html", "Referrer-Policy: no-referrer")
+
+    with (
+        closing(Upstream(per_request(send_form))) as other_site,
+        Chromium(*site.browser_flags(), *flags) as browser,
+    ):
+        async with open_url(browser, "about:blank", settle=False, check_errors=False) as tab:
+            cookie = {"name": "attempt", "value": "1", "secure": True, "sameSite": "None"}
+            await tab.page.command("Network.setCookie", url=shop, **cookie)
+            await tab.page.command("Page.navigate", url=f"{other_site.address}/")
+            await tab.wait_text("received")
+            cookies = (await tab.page.command("Network.getCookies", urls=[shop]))["cookies"]
+    assert len(cookies) == 3, "the gateway had the browser repeat the request"
+    assert uploads == [("/upload?a=%2F", size)]
