@@ -114,7 +114,10 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    for file, tests in terminalreporter.config.stash.get(_SELECTED, {}).items():
+    selected = terminalreporter.config.stash.get(_SELECTED, None)
+    if selected == {}:
+        terminalreporter.write_line("No file differs from main.")
+    for file, tests in (selected or {}).items():
         if not tests:
             terminalreporter.write_line(f"--changed found no tests for {file}", yellow=True)
 

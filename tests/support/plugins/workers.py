@@ -122,11 +122,11 @@ class Pool:
     def close(self) -> bool:
         """End all workers, which stop their servers first. Return whether they all ended well."""
         workers = [*self._idle, *self._busy.values()]
-        for worker in self._busy.values():
-            os.kill(worker.process.pid, signal.SIGINT)
         for worker in workers:
             with suppress(ConnectionError):
                 worker.connection.send(None)
+        for worker in self._busy.values():
+            os.kill(worker.process.pid, signal.SIGINT)
         deadline = time.monotonic() + EXIT_SECONDS
         for worker in workers:
             worker.process.join(max(0, deadline - time.monotonic()))
@@ -223,4 +223,5 @@ def _work(
         gc.collect()
         collect_unraisable(config)
     except KeyboardInterrupt:
+        signal.signal(signal.SIGINT, signal.SIG_IGN)
         files[0][0].session._setupstate.teardown_exact(None)
