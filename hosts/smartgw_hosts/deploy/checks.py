@@ -79,6 +79,12 @@ async def _require_good_answers(
             f"comparing versions over HTTP/2 needs {error.name}; install the extra `tunnel`, or "
             "add --skip-comparison"
         ) from None
+    if not checks.is_public:
+        say(
+            "Tried only / and none of its links, because the host's requests bypass the gateway's "
+            "guards. Links are tried only if the host has one app, and all of it is public. To "
+            "test more, give --upstream-check a path that fails when the app is broken."
+        )
     verdict = decide(reads, has_health_check=has_health_check)
     if not verdict.is_accepted:
         raise BrokenVersion(

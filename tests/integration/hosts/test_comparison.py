@@ -225,8 +225,10 @@ async def test_only_harmless_links_of_a_public_app_are_followed(host):
     await host.serve(site)
     assert await host.deploy(site) == ""
     assert host.seen == ["GET /", "GET /robots.txt", "GET /about"]
+    assert not any("none of its links" in line for line in host.said)
     assert await host.deploy(site, is_public=False) == ""
     assert host.seen == ["GET /"]
+    assert any("none of its links" in line and "--upstream-check" in line for line in host.said)
 
 
 async def test_each_visitors_request_arrives_once_through_good_and_rejected_deploys(host):
