@@ -475,6 +475,8 @@ class TunnelClient(ABC):
                     return
                 if error.fix:
                     text += f"; {error.fix}"
+            if self._was_accepted:
+                self._warn_if_cut_off()
             failures = [f"{url}: {text}"]
             failures += [f"{other}: {errors[other]}" for other in urls if other in errors]
             # The URLs take turns to go first, which does not make the failure a new one.
@@ -690,15 +692,17 @@ class TunnelClient(ABC):
             if self._pins.replace(keys):
                 self._replace_tunnels()
 
-    def _warn_if_cut_off(self) -> None:
+    def _warn_if_cut_off(self, ended: TunnelConnection | None = None) -> None:
         """Log the start of an outage. Silent tunnels count as lost, although they stay open."""
+        if ended is not None and ended.was_closed_on_purpose:
+            return  # a newer process may have taken over, which the next dial will show
         is_leaving = self._stopping or self._standby or self._superseded.is_set()
         if not (is_leaving or self._is_cut_off) and all(each.is_silent for each in self._open):
             self._is_cut_off = True
             self._warn(logging.WARNING, "lost", "lost all tunnels to the gateways; reconnecting")
 
     def draining(self, tunnel: TunnelConnection) -> None:
-        self._warn_if_cut_off()
+        self._warn_if_cut_off(tunnel)
         if tunnel.version == self._version:
             tunnel.version = -1  # outdated, so that it does not count
             # Only a new backlog replaces an extra tunnel, so a failing one cannot cause a loop.
@@ -725,7 +729,7 @@ class TunnelClient(ABC):
         elif all(other.replica != tunnel.replica for other in self._open):
             self._plan.forget(tunnel.replica)
         self._listed_tunnels.discard(tunnel)
-        self._warn_if_cut_off()
+        self._warn_if_cut_off(tunnel)
         self._wake.set()
 
 

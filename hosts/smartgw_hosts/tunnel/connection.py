@@ -235,6 +235,11 @@ class TunnelConnection(Http2ServerSession["TunneledRequest"]):
         self._owner.lost(self)
 
     @property
+    def was_closed_on_purpose(self) -> bool:
+        """Whether a GOAWAY has ended the tunnel, as opposed to a broken connection."""
+        return self._close_reason_known
+
+    @property
     def is_silent(self) -> bool:
         """Whether the gateway has not answered a PING in time, and has sent nothing since."""
         return self._silent_ticks > 1

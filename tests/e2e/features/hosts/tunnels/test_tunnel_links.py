@@ -138,3 +138,25 @@ def test_a_host_logs_no_failed_dial_while_its_gateway_stops(
         gateway.stop()
         wait_until(lambda: "lost all tunnels" in caplog.text)
     assert "no tunnel to" not in caplog.text
+
+
+@pytest.mark.extended
+def test_a_replaced_process_logs_no_outage(
+    cluster: Cluster, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ended: list[agent.TunnelClient] = []
+    lost = agent.TunnelClient.lost
+
+    def record(client: agent.TunnelClient, tunnel: connection.TunnelConnection) -> None:
+        lost(client, tunnel)
+        ended.append(client)
+
+    monkeypatch.setattr(agent.TunnelClient, "lost", record)
+    gateway, host_id, app = cluster.gateway(), cluster.new_host_id(), cluster.new_app()
+    with (
+        tunneled_host(cluster, gateway, app=app, host_id=host_id),
+        tunneled_host(cluster, gateway, app=app, host_id=host_id),
+    ):
+        wait_until(lambda: ended and not ended[0].tunnels)
+    gateway.stop()
+    assert "lost all tunnels" not in caplog.text
