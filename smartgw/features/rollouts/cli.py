@@ -306,7 +306,10 @@ COMMAND = Command(
         "start": action("start a pending rollout", *_ROLLOUT),
         "promote": action("advance a rollout to its next wave", *_ROLLOUT),
         "retry": action("retry a stopped rollout", *_ROLLOUT),
-        "abort": action("return all callers to the previous configuration", *_ROLLOUT),
+        "abort": action(
+            "return to the previous configuration, but restore no removed user or old password",
+            *_ROLLOUT,
+        ),
         "export": action(
             "print the edit of a failed or aborted rollout, for `smartgw apply`",
             _ROLLOUT[0],

@@ -63,7 +63,7 @@ def remains_of(desired: ConfigState, staged: StateChange, since: int) -> Remains
         dropped += (f"{name} in {path_of(key)}" for name in sorted(names))
     return Remains(
         change,
-        f"{REVOCATIONS}kept: {summarize_names(kept)}" if kept else "",
+        f"{REVOCATIONS}were not restored: {summarize_names(kept)}" if kept else "",
         GUARDS_DROPPED + summarize_names(dropped) if dropped else "",
     )
 

@@ -301,7 +301,8 @@ async def give_up(durable: StateStore, rollout: Rollout, pinned: Pinned, cause: 
     """
     await durable.sync()  # a write that timed out may have been stored
     if rollout.progress.state.is_reverted:
-        return await _unpin(durable, rollout, 0, [f"{REVOCATIONS}may not be kept: {cause}"])
+        remark = f"{REVOCATIONS}may have been restored: {cause}"
+        return await _unpin(durable, rollout, 0, [remark])
     if durable.state.effective_change(pinned.merged_with(durable.state)):
         await _abandon_storing(durable, rollout, RolloutMachine.stop, cause)
     return False
@@ -385,7 +386,7 @@ async def _keep_revocations(
             committed = await durable.commit(plan)
     except (ChangeRefused, Conflict, NameTaken) as error:
         # Its author may have lost the permission to change these records.
-        return 0, [remains.dropped, f"{REVOCATIONS}not kept: {error}"]
+        return 0, [remains.dropped, f"{REVOCATIONS}were restored: {error}"]
     return committed.generation if committed.change else 0, [remains.dropped, remains.kept]
 
 

@@ -506,9 +506,9 @@ def _summary(
         state = RolloutState.ROLLED_BACK
         reason = f"it was completed, and then undone by change {undone_by}"
     elif undone_by:
-        reason += f"; change {undone_by} has undone what it kept"
+        reason += f"; change {undone_by} has undone the rest"
     elif rollout.stored_as and state.is_reverted:
-        reason += f"; to undo what it kept, run: smartgw rollback {rollout.stored_as} --force"
+        reason += f"; to undo the rest of the change, run: smartgw rollback {rollout.stored_as}"
     knows_author = all(map(call.can_access, rollout.author_tenants or (None,)))
     return {
         "id": rollout.id,

@@ -112,9 +112,9 @@ async def test_a_removed_user_and_a_changed_password_stay(gateway, ending):
     reason = (await roll_back(gateway, rollout_id, ending))["reason"]
     logins = ("anna:new", "anna:old", "bo:old", "cy:old")
     assert [await visit(gateway, app, login) for login in logins] == ["old", 401, 401, 401]
-    assert f"removed users and changed passwords kept: rules/{app}" in reason
-    generation = int(re.search(r"smartgw rollback (\d+) --force$", reason)[1])
-    await gateway.ok("POST rollbacks", {"generation": generation, "force": True})
+    assert f"removed users and changed passwords were not restored: rules/{app}" in reason
+    generation = int(re.search(r"smartgw rollback (\d+)$", reason)[1])
+    await gateway.ok("POST rollbacks", {"generation": generation})
     assert await visit(gateway, app, "bo:old") == "old"
 
 
@@ -225,7 +225,8 @@ async def test_a_rollout_that_cannot_be_stored_stops(gateway, monkeypatch, actio
 async def test_a_rollback_that_keeps_failing_ends_and_says_so(gateway, monkeypatch):
     rollout_id = await stage(gateway, "broken", page("old"), page("new", OFFICE))
     monkeypatch.setattr(service, "remains_of", lambda *_: 1 / 0)
-    assert "may not be kept: ZeroDivisionError" in (await roll_back(gateway, rollout_id))["reason"]
+    reason = (await roll_back(gateway, rollout_id))["reason"]
+    assert "may have been restored: ZeroDivisionError" in reason
     assert await visit(gateway, "broken") == "old"
 
 
