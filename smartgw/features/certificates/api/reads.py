@@ -9,7 +9,7 @@ from itertools import chain
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from smartgw.base import slices
-from smartgw.base.hostnames import canonical_hostname
+from smartgw.base.hostnames import canonical_pattern
 from smartgw.base.pasted import Search
 from smartgw.base.permissions import Permission
 from smartgw.control.api.operations import ApiRequest, Endpoints, OperationScope, Reply, endpoint
@@ -81,7 +81,7 @@ class CertificateReads(Endpoints, tag="certificates"):
         if query.renew is False and age is None:
             # A controller must not conclude that its certificates are gone.
             raise unavailable("the shared state has not been loaded yet; try again")
-        root_of = query.root_of and parameter(canonical_hostname, query.root_of, "root_of")
+        root_of = query.root_of and parameter(canonical_pattern, query.root_of, "root_of")
         orders = self._access.service()
         body = {
             "automatic": orders is not None,

@@ -69,6 +69,14 @@ def order_counts(gateways: Mapping[int, Gateway]) -> Counter[str]:
     return Counter(re.findall(r"ordering a certificate for (\S+)", logs))
 
 
+def test_a_wildcard_has_the_root_of_its_domain(gateways: dict[int, Gateway]) -> None:
+    gateway = next(iter(gateways.values()))
+    wait_until(lambda: has_all_certificates(gateway))
+    status, body = gateway.internal(f"/api/v3/certificates?root_of=*.{BROWSER_DOMAIN}")
+    assert status == 200, body
+    assert json.loads(body)["roots"].keys() == {BROWSER_DOMAIN}
+
+
 @pytest.mark.smoke
 def test_gateways_share_one_order_and_ignore_unknown_names(gateways: dict[int, Gateway]) -> None:
     """Gateways order a shared certificate only once (traefik/traefik 2025, 8815).
