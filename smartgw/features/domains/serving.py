@@ -25,8 +25,8 @@ def going_offline(claim: DomainClaim | None, mapped: bool | None) -> Effect | No
     if mapped is not False or claim is None or not claim.served or claim.paused:
         return None
     text = (
-        f"{claim.domain} is live, and mapped = false would take it offline; remove that field to "
-        "keep serving it"
+        f"{claim.domain} is live, and mapped = false would take it offline until it is resumed; "
+        "to serve it, set mapped = true"
     )
     return Effect(key_of(claim), "removed", text, needs_force=True)
 

@@ -159,6 +159,7 @@ async def test_apply_changes_a_pause_only_if_it_names_the_field(gateway):
     refused = await gateway.call("POST changes", pausing)
     assert (refused.status, await domain.visit()) == (409, SERVED)
     assert "would take it offline" in refused.body["error"]["message"]
+    assert "set mapped = true" in refused.body["error"]["message"]
     await gateway.ok("POST changes", pausing | {"force": True})
     await domain.apply(mapped=False)
     await domain.apply(redirect_to=target.name)
