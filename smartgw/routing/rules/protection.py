@@ -238,8 +238,7 @@ class Protection:
         path, _, query = target.partition(b"?")
         if self._table.restricts_methods and (query or method == b"POST"):
             return True
-        is_unnamed = is_automatic and found is not None and not _names_hostname(found.match)
-        marks = self._named_marks if is_unnamed else ()
+        marks = self._named_marks if is_automatic else ()
         has_aliases = self._stems or self._has_any_stem or self._relocations or self._guards_calls
         if not (has_aliases or marks):
             return False
@@ -320,7 +319,7 @@ class Protection:
     def _guards_on_other_hostnames(self, page: Page, servers: Servers) -> Iterator[PageGuard]:
         """Yield the guards that a page has at the hostnames that the rules name.
 
-        A route of the page's own, for its hostname or for the guarded path, is an exception.
+        A route of the page's own for the guarded path is an exception, and so is a private site.
         """
         if self._named is None:
             return
@@ -329,11 +328,11 @@ class Protection:
         if not hostnames:
             return
         own = self._find_for(page, servers)
-        if own is not None and _names_hostname(own.match):
+        is_private = own is not None and self._is_private(own.route)
+        if own is not None and is_private and _names_hostname(own.match):
             return
         if len(hostnames) > _MAX_LOOKUPS:
             raise PageClosed(Reason.NOT_ALLOWED)
-        is_private = own is not None and self._is_private(own.route)
         for name in hostnames:
             if is_private and name in self._sites:
                 continue  # the public site hides a page that the private one serves
@@ -341,7 +340,7 @@ class Protection:
             other = self._find_for(page._replace(hostname=hostname), servers)
             if other is None or not (_names_hostname(other.match) and _has_path(other.match)):
                 continue
-            if own is None or _paths_of(own.match.path) != _paths_of(other.match.path):
+            if own is None or not _is_exception(own.match, other.match):
                 yield from self._guards_of(other.route, other)
 
     def guards_for_other_apps(
@@ -539,6 +538,18 @@ def _has_path(match: RouteMatch) -> bool:
 def _paths_of(path: PathPattern) -> tuple[Segments, object]:
     """Return a value that is equal for patterns of the same paths."""
     return path.segments, None if path.regex is None else path.regex.text
+
+
+def _is_exception(own: RouteMatch, guarded: RouteMatch) -> bool:
+    """Return whether a page's own match names the guarded path, or its hostname and a part."""
+    if _paths_of(own.path) == _paths_of(guarded.path):
+        return True
+    start, segments = guarded.path.segments, own.path.segments
+    if not _names_hostname(own) or len(segments) < len(start):
+        return False
+    if not start:
+        return own.path.exact  # only one page is known to be a part of a regular expression
+    return all(a == b or VARIABLE in a for a, b in zip(start, segments, strict=False))
 
 
 def _names_hostname(match: RouteMatch) -> bool:

@@ -505,7 +505,20 @@ def matching(**match: Any) -> Json:
         ([SHOP_ADMIN, STAFF_SITE, REST], "GET /admin", "ip_denied"),
         ([SHOP_ADMIN, REST], "GET /docs/admin", ADMITTED),
         ([SHOP_ADMIN, REST | {"to": "legacy"}], "GET /admin", ADMITTED),
-        ([SHOP_ADMIN, route("here", HERE)], "GET /admin", ADMITTED),
+        ([SHOP_ADMIN, route("here", HERE), REST], "GET /admin", "ip_denied"),
+        ([SHOP_ADMIN, route("here", HERE), REST], "GET /", ADMITTED),
+        ([SHOP_ADMIN, route("here", HERE | {"regex": "/.*"}), REST], "GET /admin", "ip_denied"),
+        ([SHOP_ADMIN, route("here", HERE | {"prefix": "/{page}"})], "GET /admin", "ip_denied"),
+        ([SHOP_ADMIN, route("here", HERE | {"prefix": "/admin"})], "GET /admin", ADMITTED),
+        ([SHOP_ADMIN, route("up", HERE | {"path": "/admin/up"})], "GET /admin/up", ADMITTED),
+        (
+            [
+                matching(hostnames=["shop.example"], prefix="/api/admin"),
+                route("api", HERE | {"prefix": "/api"}),
+            ],
+            "GET /api/admin",
+            "ip_denied",
+        ),
         ([SHOP_ADMIN, route("own", {"prefix": "/admin"}), REST], "GET /admin", ADMITTED),
         ([SHOP_ADMIN, route("up", {"path": "/admin/up"}), REST], "GET /admin/up", ADMITTED),
         (
