@@ -200,7 +200,8 @@ def resolve_upstream(
         deployed = snapshot.app(routed.deployed.app_id)
         return Reason.NO_UPSTREAM if deployed is None or skips_policy(vhost, deployed) else deployed
     rules, match = vhost.config.rules, routed.found
-    narrowed = None if rules is None or match is None else rules.narrowed.get(match.route.name)
+    route = "" if match is None else match.route.follows or match.route.name
+    narrowed = None if rules is None else rules.narrowed.get(route)
     if narrowed is not None and name in narrowed:
         return vhost.for_upstream(narrowed[name])
     if name == HOSTS:

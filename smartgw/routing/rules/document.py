@@ -95,7 +95,7 @@ class Route:
         strip_path: whether the matched segments are removed from the path.
         preserve_host: None uses the default for the upstream type.
         splits_requests: whether the weights apply to each request instead of each caller.
-        follows: the route whose split this one shares, or empty. See `effective_routes`.
+        follows: the route whose upstreams this one shares, or empty. See `effective_routes`.
     """
 
     name: str

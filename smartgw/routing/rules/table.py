@@ -5,7 +5,7 @@ against the matches for its path and hostname.
 """
 
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 from smartgw.base.errors import Reason
@@ -40,7 +40,13 @@ from smartgw.routing.rules.paths import (
     regex_input,
     segments_of,
 )
-from smartgw.routing.rules.weights import effective_routes, hosts_for_other_apps, narrowed_upstreams
+from smartgw.routing.rules.weights import (
+    can_lead,
+    effective_routes,
+    following,
+    hosts_for_other_apps,
+    narrowed_upstreams,
+)
 
 _ANY_HOST: Final = [b""]
 _NO_VARIABLES: Final[dict[str, bytes]] = {}
@@ -61,6 +67,7 @@ class FoundRoute:
         variables: the decoded values of the path variables.
         matched_segments: the number of path segments that were matched.
         captures: a regular expression's variables, as they appear in the `regex_input`.
+        is_preview: the route follows one that only some client addresses reach.
     """
 
     route: Route
@@ -68,6 +75,7 @@ class FoundRoute:
     variables: dict[str, bytes]
     matched_segments: int
     captures: dict[str, bytes] | None = None
+    is_preview: bool = False
 
 
 @dataclass(frozen=True)
@@ -204,6 +212,13 @@ class RouteTable:
                 self.narrowed[route.name] = by_targets[route.to]
         self._guards = {route.name: self._guards_of(route) for route in rules.routes}
         self.rows = tuple(ranked_rows(routes, self._guards))
+        # The rows without a path, if the routes that follow a split have others to follow too.
+        self._leaders: list[_RowsByHost] | None = None
+        pathless = [row for row in self.rows if _has_no_path(row.match)]
+        if len(pathless) > 1 and any([route.follows for route in routes]):
+            self._leaders = [{}]
+            for row in pathless:
+                self._leaders[0].setdefault(row.host, []).append(row)
         # Precomputed results for routes without path variables.
         self._found = [
             FoundRoute(row.route, row.match, _NO_VARIABLES, len(row.match.path.segments))
@@ -296,6 +311,8 @@ class RouteTable:
         lookup = _RouteLookup(method, hosts, snis, RequestValues(query, lines, self._names), client)
         try:
             found = self._find(path, lookup)
+            if self._leaders is not None and isinstance(found, FoundRoute) and found.route.follows:
+                found = self._led(found, lookup.first(self._leaders))
             if self._snis and self._guards_differ and sni != hostname:
                 lookup.snis = set(hostname_keys(hostname))
                 found = self._recheck(found, path, lookup, Reason.MISDIRECTED)
@@ -307,6 +324,20 @@ class RouteTable:
             return RouteMiss(Reason.HEADERS_TOO_LARGE)
         return found
 
+    def _led(self, found: FoundRoute, leader: MatchRow | None) -> FoundRoute:
+        """Send a request to the hosts that it gets on other paths, such as the testers' version."""
+        route = found.route
+        if leader is None or route.follows == (leader.route.follows or leader.route.name):
+            return found
+        # A guard on the leader may be all that keeps its version private.
+        if not (
+            leader.guards <= self._guards[route.name] and can_lead(leader.route, self.upstreams)
+        ):
+            return found
+        return replace(
+            found, route=following(route, leader.route), is_preview=bool(leader.match.clients)
+        )
+
     def is_restricted(
         self, found: FoundRoute, method: bytes, hostname: bytes, sni: bytes, target: bytes
     ) -> bool:
@@ -316,14 +347,14 @@ class RouteTable:
         without it.
         """
         match = found.match
-        if match.clients:
+        if match.clients or found.is_preview:
             return True
         if not (_tests_values(match) or self._closes_by_value):
             return False
         public = self.find(method, hostname, sni, target.partition(b"?")[0], lines=())
         if isinstance(public, RouteMiss):
             return True
-        return public.route is not found.route and public.route.name in self._closed_routes
+        return public.route.name != found.route.name and public.route.name in self._closed_routes
 
     def safe_rewrite(self, received: bytes, rewritten: bytes) -> bytes:
         """Merge the slashes that a client has moved to the start of a rewritten target.
@@ -483,6 +514,10 @@ def _values(pattern: Segments, names: Sequence[str], path: Segments) -> dict[str
         if variable:
             found[names[len(found)]] = segment[len(before) : len(segment) - len(after)]
     return found
+
+
+def _has_no_path(match: RouteMatch) -> bool:
+    return not (match.path.segments or match.path.exact or match.path.regex)
 
 
 def _matches_everything(match: RouteMatch) -> bool:

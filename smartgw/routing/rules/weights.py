@@ -76,13 +76,25 @@ def _is_plain(route: Route) -> bool:
     return len(route.to) == 1 and route.to[0][0] == HOSTS
 
 
+def can_lead(route: Route, upstreams: Mapping[str, object]) -> bool:
+    """Return whether a route only chooses among the hosts, so that others may follow it."""
+    return all([_subset(name, upstreams) is not None for name, _ in route.to])
+
+
+def following(route: Route, leader: Route) -> Route:
+    """Return a route with its own plugins, and the upstreams of another."""
+    split = leader.follows or leader.name
+    return replace(route, to=leader.to, splits_requests=leader.splits_requests, follows=split)
+
+
 def _within_split(route: Route, split: Route, upstreams: Mapping[str, object]) -> Route:
     """Have a route to `hosts` follow a split, and any other at least respect its weights of 0."""
-    only_hosts = all([_subset(name, upstreams) is not None for name, _ in split.to])
-    if only_hosts and _is_plain(route) and not any([each.upstream for each in route.plugins]):
-        return replace(
-            route, to=split.to, splits_requests=split.splits_requests, follows=split.name
-        )
+    if (
+        can_lead(split, upstreams)
+        and _is_plain(route)
+        and not any([each.upstream for each in route.plugins])
+    ):
+        return following(route, split)
     if not _has_weighted_hosts(route.to, upstreams):
         return route
     named = dict(route.to)

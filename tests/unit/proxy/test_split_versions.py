@@ -18,10 +18,11 @@ UPSTREAMS = {
 }
 
 
-def gateway_with(split: Json, checkout: Json, **match: Any) -> InProcessProxy:
+def gateway_with(split: Json, checkout: Json, *others: Json, **match: Any) -> InProcessProxy:
     routes = [
         {"name": "checkout", "match": [{"prefix": "/checkout"}], **checkout},
         {"name": "everyone", "match": [{"prefix": "/", **match}], "to": split},
+        *others,
     ]
     gateway = InProcessProxy()
     gateway.put_app("shop", rules={"routes": routes, "upstreams": UPSTREAMS})
@@ -30,9 +31,11 @@ def gateway_with(split: Json, checkout: Json, **match: Any) -> InProcessProxy:
     return gateway
 
 
-def first_choice(gateway: InProcessProxy, app: str, path: str, visitor: int) -> set[str]:
+def first_choice(
+    gateway: InProcessProxy, app: str, path: str, visitor: int, headers: Json | None = None
+) -> set[str]:
     """Return the hosts among which a request is balanced, if they are all healthy."""
-    exchange = gateway.exchange(app, request=f"POST {path}", client=f"192.0.2.{visitor}")
+    exchange = gateway.exchange(app, headers, request=f"POST {path}", client=f"192.0.2.{visitor}")
     targets = []
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(
@@ -98,3 +101,47 @@ async def test_the_split_of_one_path_leaves_the_others_alone() -> None:
     gateway = gateway_with({"hosts": 1}, {"to": {"hosts": 100, "v2": 0}})
     assert reached(gateway, "shop", "/checkout") == OLD
     assert reached(gateway, "shop", "/") == reached(gateway, "front", "/") == HOSTS
+
+
+TESTERS = {"name": "testers", "match": [{"clients": ["192.0.2.1/32"]}], "to": "v2"}
+OFFICE = {"plugins": [{"ip_filter": {"allow": ["192.0.2.0/24"]}}]}
+
+
+@pytest.mark.parametrize(
+    ("testers", "checkout", "expected"),
+    [
+        ({}, {}, NEW),
+        ({}, OFFICE, NEW),
+        (OFFICE, OFFICE, NEW),
+        ({"to": {"hosts": 0, "v2": 1}}, {}, NEW),
+        ({"to": "eu"}, {}, {"1.0 eu"}),
+        ({"to": "hosts"}, {}, OLD),
+        ({"to": "legacy"}, {}, OLD),
+        ({}, {"to": "eu"}, {"1.0 eu"}),
+        (OFFICE, {}, OLD),  # the guard keeps the new version private
+    ],
+)
+async def test_testers_get_their_version_on_every_path(
+    testers: Json, checkout: Json, expected: set[str]
+) -> None:
+    gateway = gateway_with({"hosts": 100, "v2": 0}, checkout, TESTERS | testers)
+    assert first_choice(gateway, "shop", "/checkout", 1) == expected
+    assert first_choice(gateway, "shop", "/checkout", 2) <= OLD
+
+
+async def test_testers_with_a_cookie_meet_the_guard_of_a_path() -> None:
+    testers = TESTERS | {"match": [{"cookies": {"beta": "1"}}]}
+    gateway = gateway_with({"hosts": 100, "v2": 0}, OFFICE, testers)
+    beta = {"Cookie": "beta=1"}
+    assert first_choice(gateway, "shop", "/checkout", 1, beta) == NEW
+    outcome = await gateway.send("shop", beta, request="GET /checkout", client="203.0.113.1")
+    assert outcome == "ip_denied"
+
+
+@pytest.mark.parametrize("visitor", [1, 2])
+async def test_a_preview_for_some_addresses_stays_out_of_shared_caches(visitor: int) -> None:
+    gateway = gateway_with({"hosts": 100, "v2": 0}, {}, TESTERS)
+    exchange = gateway.exchange("shop", request="GET /checkout", client=f"192.0.2.{visitor}")
+    gateway.proxy.accept(exchange)
+    assert exchange.routed is not None
+    assert exchange.routed.is_restricted == (visitor == 1)
