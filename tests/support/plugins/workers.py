@@ -70,6 +70,8 @@ def pytest_runtestloop(session: pytest.Session) -> bool | None:
         return None  # pytest's own loop also reports errors in the collection
     if any(item.get_closest_marker("e2e") for item in session.items):
         nursery()  # otherwise, each worker would start its own
+    if terminal := session.config.pluginmanager.getplugin("terminalreporter"):
+        terminal.showfspath = False  # the files' results alternate, so each would start a line
     pool = Pool(session, files)
     try:
         pool.run([n for n, file in enumerate(files) if not runs_alone(file)], count)
