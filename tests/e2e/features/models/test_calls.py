@@ -457,8 +457,11 @@ def test_usage_is_reported_in_api_and_metrics(metered: BudgetGateway) -> None:
 
     wait_until(usage_is_reported, description="the usage")
     labels = f'{{app="{host.app}",caller="(anonymous)",status="200"}}'
-    metrics = metered.gateway.internal("/metrics/apps")[1].decode()
-    assert f"smartgw_caller_units_total{labels} 5.0\n" in metrics
+    sample = f"smartgw_caller_units_total{labels} 5.0\n".encode()
+    # The metrics come from the access log's queue, which may be one report behind the usage.
+    wait_until(
+        lambda: sample in metered.gateway.internal("/metrics/apps")[1], description="metrics"
+    )
 
 
 def test_usage_survives_gateway_restart(metered: BudgetGateway) -> None:
