@@ -66,7 +66,7 @@ jobs:
           init-shell: none
 
       - name: Lint and test
-        timeout-minutes: ${{ matrix.options && 350 || 45 }}
+        timeout-minutes: ${{ matrix.options && 350 || 60 }}
         run: .ci/run ${{ matrix.options }}
 
   # These systems cannot run a gateway, so the job tests what a host and the CLI do by themselves.
