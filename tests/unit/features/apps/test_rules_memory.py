@@ -75,6 +75,13 @@ def load(rules):
     return config
 
 
+@pytest.fixture(scope="module", autouse=True)
+def _settled_object_sizes():
+    """Python gives the first 30 instances of a class spare room, which later apps don't pay for."""
+    for rules in [*ORDINARY.values()] * 32:
+        load(rules)
+
+
 def measure(rules):
     """Return the bytes that loaded rules take, and those that stay without a collection."""
     load(rules)  # fills the caches and imports the modules
