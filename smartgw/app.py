@@ -255,4 +255,5 @@ class SmartGateway:
     async def _stop_features(self, *, first: bool) -> None:
         for feature in reversed(self.core.features):
             if feature.stops_first is first:
+                await feature.tasks.stop()
                 await feature.stop()

@@ -7,6 +7,7 @@ from smartgw.control.api.services import PathParameter, Tag
 from smartgw.control.context import Context
 from smartgw.telemetry.metrics import Family
 from smartgw.telemetry.problem import Finding, ProblemType
+from smartgw_hosts.tasks import Tasks
 
 if TYPE_CHECKING:
     from aiohttp import web
@@ -52,6 +53,8 @@ class Feature:
 
     def __init__(self, context: Context) -> None:
         self.context = context
+        self.tasks = Tasks()
+        """The feature's background jobs, which the gateway cancels just before it calls `stop`."""
 
     @classmethod
     def addresses(cls, settings: Settings) -> Sequence[str]:
@@ -79,7 +82,7 @@ class Feature:
         """Read files and prepare for `apply`, which may be called once all features have loaded."""
 
     async def start(self) -> None:
-        """Start background work. The state cached on disk, if any, has been applied."""
+        """Start background work in `tasks`. The state cached on disk, if any, has been applied."""
 
     def started(self) -> None:
         """Run once all workers have started."""
