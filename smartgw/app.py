@@ -38,6 +38,7 @@ from smartgw.features.status.feature import StatusFeature
 from smartgw.features.status.outages.feature import OutagesFeature
 from smartgw.features.tenants.feature import StoredTenancy, TenantsFeature
 from smartgw.features.traffic.feature import TrafficFeature
+from smartgw.features.usage.feature import UsageFeature
 from smartgw.features.webhooks.feature import WebhooksFeature
 from smartgw.proxy.worker.drain import DrainStep
 from smartgw.settings.gateway import Settings
@@ -66,6 +67,7 @@ FEATURES: Sequence[type[Feature]] = (
     ChangesFeature,
     ProbesFeature,
     ModelsFeature,
+    UsageFeature,
     StatusFeature,
     OutagesFeature,
     GatewaysFeature,
@@ -104,7 +106,7 @@ def create_features(context: Context) -> Features:
     tenants: TenantsFeature = TenantsFeature(context, hosts, pending_changes, count_rollouts)
     rollouts = RolloutsFeature(context)
     changes = ChangesFeature(context, deletions, dns, domains, rollouts)
-    models = ModelsFeature(context)
+    usage = UsageFeature(context)
     core = (
         clusters,
         apps,
@@ -118,7 +120,8 @@ def create_features(context: Context) -> Features:
         tenants,
         rollouts,
         changes,
-        models,
+        ModelsFeature(context),
+        usage,
     )
 
     # The optional features, which the core reaches only through hooks and `Extensions`.
@@ -135,7 +138,7 @@ def create_features(context: Context) -> Features:
         OutagesFeature(context),
         GatewaysFeature(context, hosts, tunnels, certificates),
         TrafficFeature(context, hosts, domains),
-        WebhooksFeature(context, models.budget_events),
+        WebhooksFeature(context, usage.budget_events),
         DashboardFeature(context),
     )
 

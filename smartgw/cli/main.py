@@ -110,7 +110,7 @@ COMMANDS = {
         "smartgw.features.dashboard.cli.dashboard", Group.INSPECT, "Open the web dashboard"
     ),
     "usage": Entry(
-        "smartgw.features.models.cli.usage", Group.INSPECT, "Report requests, tokens and cost"
+        "smartgw.features.usage.cli.usage", Group.INSPECT, "Report requests, tokens and cost"
     ),
     "debug": Entry("", Group.INSPECT, "Low-level tools for DNS, buckets and keys"),
     "version": Entry("smartgw.cli.version", Group.INSPECT, "Show version and build information"),
@@ -162,7 +162,7 @@ COMMANDS = {
         "Manage the API keys that clients use to call apps",
     ),
     "budgets": Entry(
-        "smartgw.features.models.cli.budgets",
+        "smartgw.features.usage.cli.budgets",
         Group.MANAGE,
         "Show remaining budgets, and share budgets among API keys",
     ),

@@ -1,1 +1,1 @@
-"""Model routing, token budgets and usage reports."""
+"""Routes model calls, prices them and holds them to their budgets."""

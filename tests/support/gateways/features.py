@@ -17,6 +17,7 @@ CORE_FEATURES = frozenset(
         "SignInFeature",
         "TenantsFeature",
         "TunnelsFeature",
+        "UsageFeature",
     )
 )
 """The features without which no gateway runs. All others are tested as optional."""

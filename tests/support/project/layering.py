@@ -62,14 +62,13 @@ DOES_IO = _patterns("""
     smartgw.features.hosts.registry: discovery
     smartgw.features.hosts.tunnels: addresses departures enrollments handover handshakes inventories
         joining keys readiness replicas
-    smartgw.features.models: balances_api remote_api spending uploader usage_callers usage_report
-        usage_spool
     smartgw.features.remote: source
     smartgw.features.sign_in: failures form logins records
     smartgw.features.status: apps avoided_hosts domain_propagation hostnames
     smartgw.features.status.outages: evidence store
     smartgw.features.tenants: admission deletion former memory names_api overview_api records
     smartgw.features.traffic: collector inventory lost_hosts messages models peers verdict
+    smartgw.features.usage: balances_api callers remote_api report spending spool uploader
     smartgw.features.webhooks: outbox queue sender sources
     smartgw.kubernetes: admin_client applier cli connection controller lease listener_records
         release reporter watch
@@ -112,8 +111,9 @@ PURE = _patterns("""
     smartgw.features.models.data: body_reader call call_reports caller_budgets cap_refusal
         decompression interruption json_strings key_mask ollama
         event_stream fallback field_reader held_body layouts model_list operations output_counter
-        plan requested_model response_ids salts spending usage
+        plan requested_model response_ids salts usage
     smartgw.features.rollouts.data: traffic
+    smartgw.features.usage.data: spending
     smartgw.transport: body_memory grpc_web headers http2_frames limit_headers websocket
     smartgw.transport.upstream: fair_queue url_health
     smartgw_hosts.joining: token token_text

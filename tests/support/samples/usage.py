@@ -3,9 +3,9 @@
 from collections.abc import Iterable
 from datetime import date
 
-from smartgw.features.models.service import UsageLedger
-from smartgw.features.models.usage import NUMBERS, UsageKey, UsageSums, UsageTable
-from smartgw.features.models.usage_book import UsageBook
+from smartgw.features.usage.book import UsageBook
+from smartgw.features.usage.formats import NUMBERS, UsageKey, UsageSums, UsageTable
+from smartgw.features.usage.service import UsageLedger
 from smartgw.telemetry.traffic_counts import MeteredUsage
 
 DAY = "2027-01-31"

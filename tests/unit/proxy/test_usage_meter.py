@@ -8,7 +8,7 @@ import pytest
 
 from smartgw.base.errors import ERROR_SPECS, Reason
 from smartgw.base.persistent_map import PersistentMap
-from smartgw.features.models.usage import UsageKey, UsageSums
+from smartgw.features.usage.formats import UsageKey, UsageSums
 from smartgw.proxy.usage_meter import configured_name
 from smartgw.routing.access_config import UnitBudgets
 from smartgw.routing.snapshot import Snapshot

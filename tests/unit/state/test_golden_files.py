@@ -15,12 +15,12 @@ from smartgw.features.changes.backup.archive import read_backup
 from smartgw.features.gateways.invitation import Invitation
 from smartgw.features.gateways.local.directory import MachineDirectory
 from smartgw.features.gateways.local.keys import load_keys
-from smartgw.features.models.usage import UsageTable, read_document
-from smartgw.features.models.usage_index import shards_with
 from smartgw.features.status.outages.records import Selection
 from smartgw.features.status.outages.store import OutageStore
 from smartgw.features.traffic.recorder import Recorder
 from smartgw.features.traffic.tally import Tally
+from smartgw.features.usage.formats import UsageTable, read_document
+from smartgw.features.usage.index import shards_with
 from smartgw.machine.supervisor.nats.journal import Journal
 from smartgw.settings.load import load
 from smartgw.settings.model import settings_model

@@ -1,1 +1,1 @@
-"""Commands for model catalogs and usage reports."""
+"""Commands for model catalogs."""

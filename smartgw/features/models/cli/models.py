@@ -31,7 +31,7 @@ from smartgw.client.resource import Fields
 from smartgw.client.suggest import did_you_mean
 from smartgw.client.traffic import milliseconds, warn_about_coverage
 from smartgw.features.apps.cli.options import BUDGET, CALLERS
-from smartgw.features.models.cli.budgets import budget_lines
+from smartgw.features.usage.cli.budgets import budget_lines
 from smartgw.routing.model_catalog import ANY_MODEL, ERROR_STATUSES, MAX_WEIGHT
 from smartgw_hosts.protocol.ids import check_id
 

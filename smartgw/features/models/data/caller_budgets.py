@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from smartgw.base.permissions import DEFAULT_TENANT
-from smartgw.features.models.data.spending import Spender, Spent
+from smartgw.features.usage.data.spending import Spender, Spent
 from smartgw.proxy.limits.budgets import Budget
 from smartgw.proxy.limits.window import last_day_of_month
 from smartgw.routing.access_config import UnitBudgets

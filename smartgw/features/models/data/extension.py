@@ -11,24 +11,20 @@ from smartgw.features.models.data.filter import CallMeter
 from smartgw.features.models.data.model_router import ModelRouter
 from smartgw.features.models.data.models import Catalogs
 from smartgw.features.models.data.response_ids import ResponseKeys
-from smartgw.features.models.data.spending import Spent
 from smartgw.features.models.data.stored_responses import StoredResponses
+from smartgw.features.usage.data.topics import SPENDING, SPENDING_LOADED
 from smartgw.proxy.explain import explain_body_limit
 from smartgw.proxy.hooks import ExplanationRecorder, Filter
 from smartgw.proxy.limits.budgets import Charged
 from smartgw.proxy.proxy import Proxy
 from smartgw.proxy.worker.data_plane import Extension, LocalDataPlane
-from smartgw.proxy.worker.topics import BUDGET_GROUPS, KeyedTopic, Stage, Topic, merge_into
+from smartgw.proxy.worker.topics import BUDGET_GROUPS, merge_into
 from smartgw.routing.wellknown import BUDGETS_PATH
 from smartgw.settings.gateway import Settings
 from smartgw.settings.keys import key_files, load_gateway_identity
 from smartgw.transport.exchange import Exchange
 from smartgw_hosts import keyfile
 
-SPENDING: Final = KeyedTopic[Spent]("spending", Stage.AFTER_APPS, size=lambda spent: 40)
-"""This month's spending by `Spender.id`."""
-SPENDING_LOADED: Final = Topic[None]("spending loaded", Stage.COMPLETE)
-"""Follows the first complete `SPENDING`."""
 _PURPOSE: Final = b"smartgw-resp-key"
 
 

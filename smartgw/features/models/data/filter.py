@@ -73,7 +73,6 @@ from smartgw.features.models.data.requested_model import is_form, requested_mode
 from smartgw.features.models.data.salts import (
     takes_salt,
 )
-from smartgw.features.models.data.spending import Spender, Spent
 from smartgw.features.models.data.spending_gate import SpendingGate
 from smartgw.features.models.data.stored_responses import (
     StoredResponses,
@@ -81,6 +80,7 @@ from smartgw.features.models.data.stored_responses import (
     stored_call_of,
 )
 from smartgw.features.models.data.usage import UsageReader, is_event_stream
+from smartgw.features.usage.data.spending import Spender, Spent
 from smartgw.proxy.forwarded_charges import PAID
 from smartgw.proxy.limits.window import CHECK_FAILED
 from smartgw.proxy.plugins.body import body_limit_detail

@@ -13,8 +13,8 @@ import pytest
 from smartgw.base.encryption import RemoteEncryptor
 from smartgw.features.certificates.data.records import certificate_key
 from smartgw.features.certificates.remote.messages import CertificateResponse
-from smartgw.features.models.remote_api import DOCUMENTS_PER_GATEWAY, DOCUMENTS_PER_TENANT
-from smartgw.features.models.service import today
+from smartgw.features.usage.remote_api import DOCUMENTS_PER_GATEWAY, DOCUMENTS_PER_TENANT
+from smartgw.features.usage.service import today
 from smartgw_hosts import keyfile
 from tests.support.api import issuer as issuing
 from tests.support.apps.upstreams import per_request

@@ -12,8 +12,8 @@ from smartgw.features.models.data.caller_budgets import CallerBudgets
 from smartgw.features.models.data.held_body import HeldBody
 from smartgw.features.models.data.operations import FORMATS
 from smartgw.features.models.data.plan import CallPlan, plan
-from smartgw.features.models.data.spending import Spender, Spent
 from smartgw.features.models.data.spending_gate import SpendingGate
+from smartgw.features.usage.data.spending import Spender, Spent
 from smartgw.proxy.limits.budgets import Budget, Charged, MemoryBudgets, Refused
 from smartgw.proxy.limits.span import Span
 from smartgw.proxy.limits.table import WindowTable

@@ -20,9 +20,9 @@ from smartgw.features.models.data.call_reports import (
 from smartgw.features.models.data.operations import FORMATS, EventStyle
 from smartgw.features.models.data.output_counter import OutputCounter
 from smartgw.features.models.data.usage import UsageReader
-from smartgw.features.models.usage import UsageKey, UsageSums, UsageTable
-from smartgw.features.models.usage_report import UsageReport, csv_line
 from smartgw.features.traffic.api.metrics import gen_ai_families
+from smartgw.features.usage.formats import UsageKey, UsageSums, UsageTable
+from smartgw.features.usage.report import UsageReport, csv_line
 from smartgw.proxy.worker.channel import WorkerReport, encode
 from smartgw.routing.model_catalog import COST_SCALE
 from smartgw.telemetry import exposition

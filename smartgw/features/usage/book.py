@@ -8,7 +8,7 @@ from operator import add
 from typing import Final
 
 from smartgw.base.table_quota import TableQuota
-from smartgw.features.models.usage import (
+from smartgw.features.usage.formats import (
     MAX_DAYS,
     MAX_DOCUMENT_BYTES,
     Row,
@@ -17,7 +17,7 @@ from smartgw.features.models.usage import (
     UsageTable,
     write_document,
 )
-from smartgw.features.models.usage_index import (
+from smartgw.features.usage.index import (
     INDEXED_COLUMNS,
     encode_index,
     index_entry,

@@ -6,7 +6,7 @@ from decimal import Decimal
 from typing import Final
 
 from smartgw.base import slices
-from smartgw.features.models.usage import NUMBERS, UsageTable
+from smartgw.features.usage.formats import NUMBERS, UsageTable
 from smartgw.routing.model_catalog import COST_SCALE
 
 DIMENSIONS: Final = {

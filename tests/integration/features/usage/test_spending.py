@@ -4,11 +4,12 @@ from datetime import date
 
 import pytest
 
-from smartgw.features.models import service, spending, usage_book
-from smartgw.features.models.data.spending import Spender, Spent
-from smartgw.features.models.service import UsageLedger
-from smartgw.features.models.spending import MonthSums, SpendingTracker
-from smartgw.features.models.usage import UsageKey
+from smartgw.features.usage import book as usage_book
+from smartgw.features.usage import service, spending
+from smartgw.features.usage.data.spending import Spender, Spent
+from smartgw.features.usage.formats import UsageKey
+from smartgw.features.usage.service import UsageLedger
+from smartgw.features.usage.spending import MonthSums, SpendingTracker
 from smartgw.proxy.limits.window import EPOCH
 from smartgw.settings.gateway import Settings
 from smartgw.telemetry.traffic_counts import ANONYMOUS, MeteredUsage

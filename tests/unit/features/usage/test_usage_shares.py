@@ -2,8 +2,8 @@
 
 import pytest
 
-from smartgw.features.models import usage_book
-from smartgw.features.models.usage import UsageKey
+from smartgw.features.usage import book as usage_book
+from smartgw.features.usage.formats import UsageKey
 from smartgw.proxy.access_log import AccessLog
 from smartgw.proxy.log_line import RequestSampler, build_log_entry, count
 from smartgw.proxy.worker.channel import FrameDecoder, WorkerReport, encode

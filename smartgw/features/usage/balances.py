@@ -7,7 +7,7 @@ from typing import Final, Literal
 from smartgw.features.apps.queries import get_app
 from smartgw.features.credentials.keys.budget_groups import group_key
 from smartgw.features.credentials.keys.records import api_key_record_key
-from smartgw.features.models.data.spending import Spender, Spent
+from smartgw.features.usage.data.spending import Spender, Spent
 from smartgw.proxy.auth.api_keys import ApiKey
 from smartgw.proxy.limits.window import last_day_of_month
 from smartgw.routing.access_config import BudgetGroup, UnitBudgets

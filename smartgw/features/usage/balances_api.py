@@ -16,7 +16,7 @@ from smartgw.control.api.responses import rfc3339, unavailable
 from smartgw.control.context import Context
 from smartgw.control.event_source import EventSource, Observation
 from smartgw.features.credentials.keys.budget_groups import GROUPS
-from smartgw.features.models.balances import (
+from smartgw.features.usage.balances import (
     DAY_SECONDS,
     Balance,
     BalanceState,
@@ -24,8 +24,8 @@ from smartgw.features.models.balances import (
     api_key_of,
     balances_of,
 )
-from smartgw.features.models.data.spending import Spender, Spent
-from smartgw.features.models.spending import SpendingTracker
+from smartgw.features.usage.data.spending import Spender, Spent
+from smartgw.features.usage.spending import SpendingTracker
 from smartgw.routing.access_config import BudgetGroup
 from smartgw.state.config_state import ConfigState
 from smartgw.state.lookups import BY_TENANT

@@ -6,10 +6,10 @@ from datetime import timedelta
 import pytest
 import pytest_asyncio
 
-from smartgw.features.models import api
-from smartgw.features.models.feature import ModelsFeature
-from smartgw.features.models.service import UsageLedger, today
-from smartgw.features.models.usage import UsageKey, UsageUnavailable
+from smartgw.features.usage import api
+from smartgw.features.usage.feature import UsageFeature
+from smartgw.features.usage.formats import UsageKey, UsageUnavailable
+from smartgw.features.usage.service import UsageLedger, today
 from smartgw.telemetry.traffic_counts import ANONYMOUS
 from tests.support.api import issuer as issuing
 from tests.support.in_process.gateway import in_process_gateway
@@ -25,8 +25,8 @@ TENANTS = [f"t{number}" for number in range(9)]
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def gateway():
     async with in_process_gateway({}) as gateway:
-        (models,) = (item for item in gateway.core.features if isinstance(item, ModelsFeature))
-        ledger = models.ledger
+        (usage,) = (item for item in gateway.core.features if isinstance(item, UsageFeature))
+        ledger = usage.ledger
         for calls, day in enumerate(DAYS, 1):
             for tenant in reversed(TENANTS):
                 key = UsageKey(f"{tenant}-shop", ANONYMOUS, "", tenant, "", f"{tenant}.example")

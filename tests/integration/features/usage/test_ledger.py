@@ -13,9 +13,10 @@ from random import Random
 
 import pytest
 
-from smartgw.features.models import service, usage_book
-from smartgw.features.models.service import RemoteDocument, UsageLedger, today
-from smartgw.features.models.usage import (
+from smartgw.features.usage import book as usage_book
+from smartgw.features.usage import service
+from smartgw.features.usage.book import UsageBook
+from smartgw.features.usage.formats import (
     MAX_DAYS,
     MAX_DOCUMENT_BYTES,
     UsageKey,
@@ -24,7 +25,7 @@ from smartgw.features.models.usage import (
     filter_document,
     read_document,
 )
-from smartgw.features.models.usage_book import UsageBook
+from smartgw.features.usage.service import RemoteDocument, UsageLedger, today
 from smartgw.settings.gateway import Settings
 from smartgw.telemetry.traffic_counts import ANONYMOUS, OTHER
 from smartgw_hosts.nats_client.client import NatsClient

@@ -4,11 +4,11 @@ from datetime import date
 
 import pytest
 
-from smartgw.features.models.balances import Balance
-from smartgw.features.models.balances_api import audience_of
-from smartgw.features.models.data.spending import Spender
-from smartgw.features.models.spending import MonthSums
-from smartgw.features.models.usage import UsageKey, filter_document
+from smartgw.features.usage.balances import Balance
+from smartgw.features.usage.balances_api import audience_of
+from smartgw.features.usage.data.spending import Spender
+from smartgw.features.usage.formats import UsageKey, filter_document
+from smartgw.features.usage.spending import MonthSums
 from smartgw.state.config_state import ConfigState
 from tests.support.samples.usage import book_of, documents_of, metered
 

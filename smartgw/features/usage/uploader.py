@@ -5,8 +5,8 @@ import secrets
 from typing import Final
 
 from smartgw.features.credentials.remote.client import SourceClient, SourceUnavailable
-from smartgw.features.models.usage import UsageUnavailable
-from smartgw.features.models.usage_book import Part
+from smartgw.features.usage.book import Part
+from smartgw.features.usage.formats import UsageUnavailable
 from smartgw.settings.gateway import Settings
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 

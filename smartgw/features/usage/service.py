@@ -1,10 +1,10 @@
 """Stores the usage of all gateways in a dedicated JetStream bucket.
 
 Each process writes its own keys, so writers never conflict, and a restart overwrites nothing. A
-writer is named `CLUSTER.GATEWAY.START`, and `usage.py` describes the two formats:
+writer is named `CLUSTER.GATEWAY.START`, and `formats.py` describes the two formats:
 
     tables.DAY.SHARD.WRITER.N          a table, for reports
-    names.DAY.SECTION.WRITER.N         an index of the tables, see `usage_index.py`
+    names.DAY.SECTION.WRITER.N         an index of the tables, see `index.py`
     DAY.WRITER.copy-N                  a document that repeats rows of the tables, for budgets
     DAY.WRITER.N                       a document that 0.1.0 wrote, for both
     DAY.remote.GATEWAY.TENANT.RUN.N    a document that a remote gateway submitted, for both
@@ -30,10 +30,10 @@ from datetime import UTC, date, datetime, timedelta
 from typing import TYPE_CHECKING, Final
 
 from smartgw.base import slices
-from smartgw.features.models.usage import UsageTable, UsageUnavailable, read_document
-from smartgw.features.models.usage_book import IndexPart, Part, UsageBook, shard_of
-from smartgw.features.models.usage_index import section_of, shards_with
-from smartgw.features.models.usage_spool import UsageSpool
+from smartgw.features.usage.book import IndexPart, Part, UsageBook, shard_of
+from smartgw.features.usage.formats import UsageTable, UsageUnavailable, read_document
+from smartgw.features.usage.index import section_of, shards_with
+from smartgw.features.usage.spool import UsageSpool
 from smartgw.state import jetstream
 from smartgw.state.buckets import LOST_KEY, BucketKind
 from smartgw.state.jetstream import Bucket, JetStreamError
@@ -46,7 +46,7 @@ from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.tasks import BackgroundService, spawn
 
 if TYPE_CHECKING:
-    from smartgw.features.models.uploader import UsageUploader
+    from smartgw.features.usage.uploader import UsageUploader
     from smartgw.settings.gateway import Settings
 
 USAGE_RETENTION_DAYS: Final = BucketKind.USAGE.max_age // 86_400

@@ -26,20 +26,20 @@ from smartgw.features.apps.queries import app_tenant
 from smartgw.features.credentials.keys.records import api_key_record_key
 from smartgw.features.credentials.remote.api import GATEWAY_PATH, remote_caller
 from smartgw.features.credentials.tokens.records import TokenRole, tokens_in
-from smartgw.features.models.service import (
-    RemoteDocument,
-    TooManyDocuments,
-    UsageLedger,
-    today,
-)
-from smartgw.features.models.spending import SpendingTracker
-from smartgw.features.models.usage import (
+from smartgw.features.usage.formats import (
     MAX_DAYS,
     UsageKey,
     UsageUnavailable,
     filter_document,
     read_document,
 )
+from smartgw.features.usage.service import (
+    RemoteDocument,
+    TooManyDocuments,
+    UsageLedger,
+    today,
+)
+from smartgw.features.usage.spending import SpendingTracker
 from smartgw.proxy.auth.api_keys import ApiKey
 
 DOCUMENTS_PER_TENANT: Final = 100

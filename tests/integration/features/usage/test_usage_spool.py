@@ -5,9 +5,9 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from smartgw.features.models import usage_spool
-from smartgw.features.models.usage import UsageUnavailable
-from smartgw.features.models.usage_spool import UsageSpool
+from smartgw.features.usage import spool as usage_spool
+from smartgw.features.usage.formats import UsageUnavailable
+from smartgw.features.usage.spool import UsageSpool
 
 
 async def test_usage_is_taken_over_only_after_its_process_has_ended(tmp_path: Path) -> None:

@@ -23,16 +23,10 @@ from smartgw.control.api.operations import (
 )
 from smartgw.control.api.responses import ApiError, bad_parameter, unavailable
 from smartgw.control.context import Context
-from smartgw.features.models.service import (
-    USAGE_RETENTION_DAYS,
-    UsageLedger,
-    today,
-)
-from smartgw.features.models.spending import SpendingTracker
-from smartgw.features.models.usage import NUMBERS, UsageTable, UsageUnavailable
-from smartgw.features.models.usage_callers import CALLER_COLUMNS, CallerDetails
-from smartgw.features.models.usage_index import INDEXED_COLUMNS
-from smartgw.features.models.usage_report import (
+from smartgw.features.usage.callers import CALLER_COLUMNS, CallerDetails
+from smartgw.features.usage.formats import NUMBERS, UsageTable, UsageUnavailable
+from smartgw.features.usage.index import INDEXED_COLUMNS
+from smartgw.features.usage.report import (
     DIMENSIONS,
     Cell,
     Group,
@@ -41,6 +35,12 @@ from smartgw.features.models.usage_report import (
     json_row,
     read_group_by,
 )
+from smartgw.features.usage.service import (
+    USAGE_RETENTION_DAYS,
+    UsageLedger,
+    today,
+)
+from smartgw.features.usage.spending import SpendingTracker
 
 DEFAULT_DAYS: Final = 7
 MAX_ROWS: Final = 10_000

@@ -6,10 +6,10 @@ from typing import Final
 
 from smartgw.base import slices
 from smartgw.features.credentials.keys.records import api_key_record_key
-from smartgw.features.models.balances import DAY_SECONDS, balances_of
-from smartgw.features.models.data.spending import Spender, Spent
-from smartgw.features.models.spending import SpendingTracker
-from smartgw.features.models.usage_report import Cell
+from smartgw.features.usage.balances import DAY_SECONDS, balances_of
+from smartgw.features.usage.data.spending import Spender, Spent
+from smartgw.features.usage.report import Cell
+from smartgw.features.usage.spending import SpendingTracker
 from smartgw.proxy.auth.api_keys import ApiKey
 from smartgw.state.config_state import ConfigState
 

@@ -16,9 +16,9 @@ from typing import Final
 from pydantic import BaseModel
 
 from smartgw.base.table_quota import TableQuota
-from smartgw.features.models.data.spending import Spender, Spent
-from smartgw.features.models.service import UsageLedger, today
-from smartgw.features.models.usage import UsageKey, UsageUnavailable, read_document
+from smartgw.features.usage.data.spending import Spender, Spent
+from smartgw.features.usage.formats import UsageKey, UsageUnavailable, read_document
+from smartgw.features.usage.service import UsageLedger, today
 from smartgw.proxy.limits.window import EPOCH, MAX_QUOTA_UNITS
 from smartgw.telemetry.traffic_counts import ANONYMOUS, OTHER, UNKNOWN
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger

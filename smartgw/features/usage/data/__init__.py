@@ -1,0 +1,1 @@
+"""Worker-side code: the spending that budgets are held to."""
