@@ -5,10 +5,8 @@ liveness check, and whatever runs the gateway replaces it. The record of a repla
 `state.dir`, so that the next process can report it.
 """
 
-import asyncio
 import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -16,11 +14,11 @@ from typing import Final
 from pydantic import TypeAdapter
 
 from smartgw.base.os import notify
+from smartgw.base.os.saved_value import SavedValue
 from smartgw.control.health.problems import MEMORY_FULL, PROCESS_REPLACED
 from smartgw.control.workers.data_plane import OWN_PROCESS, DataPlane
 from smartgw.telemetry.problem import Finding
 from smartgw.transport.downstream.fullness import FullCause, Fullness
-from smartgw_hosts.files import write_atomic
 
 FILE_NAME: Final = "replacements.json"
 _STUCK_SECONDS: Final = 3.0
@@ -32,7 +30,6 @@ _LAST_ATTEMPT_SECONDS: Final = 600.0
 _REPORT_SECONDS: Final = 3_600.0
 _REMEMBER_SECONDS: Final = 86_400.0
 _MAX_REMEMBERED: Final = 200
-_SAVE_SECONDS: Final = 1.0
 
 _REASONS: Final = {
     FullCause.CONNECTIONS: "many clients held connections",
@@ -84,13 +81,17 @@ class MemoryRecovery:
 
     def __init__(self, state_dir: Path | None, end_probation: Callable[[], None]) -> None:
         self._end_probation = end_probation
-        self._file = None if state_dir is None else state_dir / FILE_NAME
-        self._replacements: list[Replacement] = []
+        self._file = SavedValue[list[Replacement]](
+            None if state_dir is None else state_dir / FILE_NAME,
+            "the replaced processes",
+            default=[],
+            decode=_RECORDS.validate_json,
+            encode=_RECORDS.dump_json,
+            sync=False,  # the process is about to be killed
+        )
+        self._replacements = self._file.load()
         self._stuck: Mapping[int, Fullness] = {}
         self._own_replacement: Replacement | None = None
-        if self._file is not None:
-            with suppress(OSError, ValueError):
-                self._replacements = _RECORDS.validate_json(self._file.read_bytes())
 
     @property
     def is_alive(self) -> bool:
@@ -122,7 +123,8 @@ class MemoryRecovery:
             self._replacements.append(replacement)
             plane.replace_worker(process)
         if due or has_liveness_changed:
-            await self._save([*self._replacements, *([own] if own else [])])
+            self._file.save([*self._replacements, *([own] if own else [])])
+            await self._file.flush()
         self._own_replacement = own
         if own is not None and has_liveness_changed:
             description = _describe(OWN_PROCESS, own.fullness)
@@ -147,14 +149,6 @@ class MemoryRecovery:
 
     def _since(self, wall_time: float) -> list[Replacement]:
         return [item for item in self._replacements if item.time > wall_time]
-
-    async def _save(self, replacements: list[Replacement]) -> None:
-        """Write the records, but let no full or stalled disk prevent a replacement."""
-        if self._file is not None:
-            with suppress(OSError, RuntimeError):  # the latter if no thread can be started
-                async with asyncio.timeout(_SAVE_SECONDS):
-                    content = _RECORDS.dump_json(replacements)
-                    await asyncio.to_thread(write_atomic, self._file, content, sync=False)
 
 
 def _name(process: int) -> str:

@@ -20,7 +20,7 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import replace
 from typing import Final
 
-from smartgw.base.os import disk
+from smartgw.base.os.saved_value import SavedValue
 from smartgw.control.health.problems import outage_key
 from smartgw.control.services import Services
 from smartgw.proxy.worker.topics import ACCESS_STALE, RECENT_CHANGES
@@ -35,7 +35,6 @@ from smartgw.state.interface import StateUnavailable
 from smartgw.state.problems import BUCKET_LOST, CHANGES_BLOCKED, NATS_DOWN, STATE_STALE
 from smartgw.telemetry.problem import Finding
 from smartgw.transport.upstream.peer_pool import PeerPool
-from smartgw_hosts.files import write_atomic
 from smartgw_hosts.ownership.clusters import GatewayAddress
 from smartgw_hosts.tasks import cancel_and_wait
 from smartgw_hosts.ticks import repeat
@@ -74,17 +73,20 @@ class StalenessWatcher:
         self._grace_ends = 0.0
         self._is_behind = False
         self._furthest_read = 0
-        self._saved = _NOTHING
+        self._saved = SavedValue(
+            context.settings.state.file(_FILE_NAME),
+            "the missed changes",
+            default=_NOTHING,
+            decode=lambda data: decode_missed_changes(data) or _NOTHING,
+            encode=lambda missed: None if missed == _NOTHING else missed.encode(),
+        )
         self._published: MissedChanges | None = None
         self._tasks: list[asyncio.Task[None]] = []
 
     async def start(self) -> None:
         """Check the restored state, and keep checking. Call this before the gateway serves."""
-        if folder := self._context.settings.state.dir:
-            with contextlib.suppress(OSError):
-                data = await asyncio.to_thread((folder / _FILE_NAME).read_bytes)
-                self._missed = self._saved = decode_missed_changes(data) or _NOTHING
-                self._is_behind = self._missed != _NOTHING
+        self._missed = await asyncio.to_thread(self._saved.load)
+        self._is_behind = self._missed != _NOTHING
         await self._check()
         self._tasks = [
             asyncio.create_task(
@@ -100,6 +102,7 @@ class StalenessWatcher:
     async def stop(self) -> None:
         """Stop checking."""
         await cancel_and_wait(*self._tasks)
+        await self._saved.close()
 
     def record_change(self, diff: StateDiff, restricted: Collection[str] | None) -> None:
         """Remember an applied change for the gateways that miss it. See `RecentChanges`."""
@@ -145,19 +148,7 @@ class StalenessWatcher:
             self._published = stale
             self.stale_since = None if stale is None else self.stale_since or time.time()
             context.data_plane.publish(ACCESS_STALE, stale)
-        await self._save(self._missed if self._is_behind else _NOTHING)
-
-    async def _save(self, missed: MissedChanges) -> None:
-        folder = self._context.settings.state.dir
-        if folder is None or missed == self._saved:
-            return
-        # The state snapshot is in the same directory, and already reports errors.
-        with contextlib.suppress(OSError):
-            if missed == _NOTHING:
-                await disk.run((folder / _FILE_NAME).unlink, missing_ok=True)
-            else:
-                await disk.run(write_atomic, folder / _FILE_NAME, missed.encode())
-            self._saved = missed
+        self._saved.save(self._missed if self._is_behind else _NOTHING)
 
     # ---- the evidence ----
 

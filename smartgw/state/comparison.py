@@ -25,15 +25,14 @@ from pathlib import Path
 from typing import Final, Protocol
 
 from smartgw.base.os import disk
+from smartgw.base.os.saved_value import SavedValue
 from smartgw.state import jetstream
 from smartgw.state.buckets import RESTORE_KEY, BucketKind
 from smartgw.state.config_state import KeyValueEntry
 from smartgw.state.disk_cache import yielding_gil
 from smartgw.state.jetstream import Bucket, JetStreamError
 from smartgw.state.keyvalue import KeyValue, NatsRequester
-from smartgw_hosts.files import write_atomic
 from smartgw_hosts.nats_client.client import NatsUnavailable
-from smartgw_hosts.tasks import cancel_and_wait
 
 SAMPLE_SIZE: Final = 128
 """How many of the latest writes, and how many other records, each comparison fetches."""
@@ -41,9 +40,7 @@ SMALL_BUCKET_KEYS: Final = 2 * SAMPLE_SIZE
 """A bucket with at most this many keys is cheaper to read than to compare."""
 REPLICATION_SECONDS: Final = 0.25
 """The time that replicas get to catch up, before they are asked for the latest writes."""
-_SAVE_DELAY_SECONDS: Final = 1.0
-_SAVE_TIMEOUT: Final = 1.0
-"""A stalled disk must not hold up the watch."""
+_SAVE_INTERVAL: Final = 1.0
 _MAX_UNKNOWN_MARKERS: Final = 0.25
 """Above this share of the keys, a full read is cheaper than fetching each marker."""
 _MALFORMED: Final = (ValueError, TypeError, KeyError, AttributeError, OverflowError)
@@ -92,13 +89,10 @@ class BucketComparison:
         self._kv = kv
         self._kind = kind
         self._copy = copy
-        self._file = file
-        self._saved = b""
+        self._file = SavedValue(file, "the bucket's hints", default=b"", decode=bytes, encode=bytes)
         self._identity = ""
         """The bucket that the hints are about, or "" while none are kept."""
         self._knows_markers = False
-        self._saving: asyncio.Task[None] | None = None
-        self._save_lock = asyncio.Lock()
         self._markers: dict[str, float] = {}
         """The Unix time at which each deletion marker expires, by key."""
         self._latest: dict[str, int] = {}
@@ -114,25 +108,20 @@ class BucketComparison:
 
     async def stop(self) -> None:
         """Save the latest hints."""
-        if (saving := self._saving) is not None:
-            self._saving = None
-            await cancel_and_wait(saving)
-            await self._save()
+        await self._file.close()
 
     async def load(self, identity: str) -> None:
         """Read the hints of the previous process, if they are about this bucket."""
-        if self._file is None or self._counted_revision:
+        if self._counted_revision:
             return
-        with contextlib.suppress(OSError, *_MALFORMED):
-            data = await disk.run(self._file.read_bytes)
-            hints = json.loads(data)
+        with contextlib.suppress(*_MALFORMED):
+            hints = json.loads(await disk.run(self._file.load))
             if hints["bucket"] == identity:
                 markers = {key: float(expiry) for key, expiry in hints["markers"].items()}
                 revision = int(hints["revision"])
                 self._superseded = int(hints["superseded"])
                 self._markers = markers
                 self._counted_revision = revision
-                self._saved = data
                 self._identity = identity
                 self._knows_markers = True
 
@@ -141,8 +130,7 @@ class BucketComparison:
         if entry.value is None:
             self._markers[entry.key] = jetstream.expiry(headers, stored_at)
             # A marker that the next process does not know could hide the loss of a record.
-            if self._file is not None and self._identity and self._saving is None:
-                self._saving = asyncio.create_task(self._save_soon(), name="saving markers")
+            self._file.save_soon(self._hints, interval=_SAVE_INTERVAL)
         else:
             self._markers.pop(entry.key, None)
             self._puts += entry.revision > self._counted_revision
@@ -276,31 +264,21 @@ class BucketComparison:
         self._puts = 0
         self._knows_markers = True
         # A bucket that has shrunk must not leave outdated hints behind.
-        if bucket.key_count > SMALL_BUCKET_KEYS or self._saved:
+        if bucket.key_count > SMALL_BUCKET_KEYS or self._file.value:
             self._identity = bucket.identity
-            await self._save()
+            self._file.save(self._hints())
+            await self._file.flush()
 
-    async def _save_soon(self) -> None:
-        await asyncio.sleep(_SAVE_DELAY_SECONDS)
-        self._saving = None
-        await self._save()
-
-    async def _save(self) -> None:
-        async with self._save_lock:
-            if self._file is None or not self._identity:
-                return
-            hints = {
-                "bucket": self._identity,
-                "revision": self._counted_revision,
-                "superseded": self._superseded,
-                "markers": self._markers,
-            }
-            if (data := json.dumps(hints).encode()) != self._saved:
-                # The copy is in the same directory, and already reports errors.
-                with contextlib.suppress(OSError, TimeoutError):
-                    async with asyncio.timeout(_SAVE_TIMEOUT):
-                        await disk.run(write_atomic, self._file, data)
-                    self._saved = data
+    def _hints(self) -> bytes:
+        if not self._identity:
+            return self._file.value
+        hints = {
+            "bucket": self._identity,
+            "revision": self._counted_revision,
+            "superseded": self._superseded,
+            "markers": self._markers,
+        }
+        return json.dumps(hints).encode()
 
 
 def _by_revision(revisions: Iterable[tuple[str, int]]) -> list[tuple[str, int]]:

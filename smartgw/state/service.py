@@ -193,7 +193,7 @@ class SharedState(SyncedState):
             on_change=self._handle_change,
             on_loaded=on_loaded,
             is_disk_full=is_disk_full,
-            hints_file=settings.state.dir and settings.state.dir / "state.hints",
+            hints_file=settings.state.file("state.hints"),
         )
         self._on_change = on_change
         self._unsaved = asyncio.Event()

@@ -20,8 +20,12 @@ _Jobs = queue.SimpleQueue[tuple[Callable[[], object], futures.Future[None]] | No
 
 async def run[**P, T](work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
     """Like `asyncio.to_thread`, for work that writes to the disk."""
-    job = partial(work, *args, **kwargs)
-    return await asyncio.get_running_loop().run_in_executor(_executor, job)
+    return await start(work, *args, **kwargs)
+
+
+def start[**P, T](work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> asyncio.Future[T]:
+    """Like `run`, without waiting for the result."""
+    return asyncio.get_running_loop().run_in_executor(_executor, partial(work, *args, **kwargs))
 
 
 class WriterThread:

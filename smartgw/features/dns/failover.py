@@ -9,6 +9,9 @@ import time
 from functools import cache, partial
 from typing import Final
 
+from pydantic import TypeAdapter
+
+from smartgw.base.os.saved_value import SavedValue
 from smartgw.base.wording import summarize_names
 from smartgw.control.context import Context
 from smartgw.control.health.heartbeat import HEARTBEAT_SECONDS, DnsReport, GatewayReport
@@ -21,7 +24,6 @@ from smartgw.features.dns.pool import (
     drain_withdraws_address,
     select,
 )
-from smartgw.features.dns.pool_file import PoolFile
 from smartgw.features.dns.service import Nameserver
 from smartgw.features.dns.settings import DnsConfig
 from smartgw.telemetry.readiness import Phase
@@ -39,6 +41,7 @@ DISCOVERY_SECONDS: Final = HEARTBEAT_SECONDS + 1.0
 """The time within which every running gateway sends a report."""
 _PROBE_TIMEOUT: Final = 3.0
 _MAX_CONCURRENT_PROBES: Final = 128
+_POOL: Final = TypeAdapter(tuple[Member, ...])
 
 _log = logging.getLogger(__name__)
 
@@ -50,7 +53,14 @@ class DnsFailover(BackgroundService):
         self._context = context
         self._nameserver = nameserver
         self._addresses = context.settings.section(DnsConfig).public_addresses
-        self._file = PoolFile(context.settings.state.dir)
+        # Saved so that a restart neither returns a dead gateway nor drops a healthy one.
+        self._file = SavedValue[tuple[Member, ...]](
+            context.settings.state.file("dns-gateways.json"),
+            "the DNS pool",
+            default=(),
+            decode=_POOL.validate_json,
+            encode=_POOL.dump_json,
+        )
         self._tracker = PoolTracker()
         self._pool: tuple[Member, ...] = ()
         self._probes: set[asyncio.Task[None]] = set()
@@ -80,7 +90,7 @@ class DnsFailover(BackgroundService):
         """Stop updating the answers. Safe to call more than once."""
         self._running = False
         await cancel_and_wait(self._task, *self._probes)
-        await self._file.stop()
+        await self._file.close()
 
     def report(self) -> DnsReport:
         """Return the DNS section of this gateway's report."""

@@ -11,14 +11,13 @@ from pathlib import Path
 from typing import Final
 
 from smartgw.base import slices
-from smartgw.base.os import disk
+from smartgw.base.os.saved_value import SavedValue
 from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.control.context import Context
 from smartgw.features.tenants.former import Deletions
 from smartgw.features.traffic.recorder import Recorder
 from smartgw.state.config_state import ConfigState, StateDiff
 from smartgw.telemetry.traffic_counts import TrafficCounts
-from smartgw_hosts.files import write_atomic
 from smartgw_hosts.tasks import cancel_and_wait
 
 FILE_NAME: Final = "traffic.history"
@@ -42,8 +41,10 @@ class TrafficRecording:
         self.recorder = Recorder(context.heartbeat.name, self._tenant_of)
         self._context = context
         self._on_recorded = on_recorded
-        folder = context.settings.state.dir
-        self._path = None if folder is None else folder / FILE_NAME
+        self._path = context.settings.state.file(FILE_NAME)
+        self._file = SavedValue(
+            self._path, "the traffic history", default=b"", decode=bytes, encode=bytes
+        )
         self._pending: deque[tuple[TrafficCounts, float]] = deque(maxlen=_MAX_PENDING)
         self._arrived = asyncio.Event()
         self._lock = asyncio.Lock()
@@ -53,7 +54,6 @@ class TrafficRecording:
         """The Unix time up to which the loaded history reflects deletions."""
         self._is_loaded = False
         self._saved_at = time.monotonic()
-        self._save_failed = False
         context.monitor.on_traffic.append(self._receive)
 
     def start(self) -> None:
@@ -70,7 +70,8 @@ class TrafficRecording:
                 await self._context.monitor.flush()
                 await self._record()
                 await self._forget_deleted()
-                await self._save(self._path, with_minute=True)
+                await self._save(with_minute=True)
+                await self._file.close(seconds=None)  # the next process is waiting for the file
 
     def apply(self, state: ConfigState, changed: StateDiff) -> None:
         """Note the deleted apps and tenants, whose traffic the next update drops."""
@@ -100,7 +101,7 @@ class TrafficRecording:
         await self._forget_deleted()
         interval = max(SAVE_SECONDS, self.recorder.history.size / _SAVED_BYTES_PER_SECOND)
         if self._path is not None and time.monotonic() >= self._saved_at + interval:
-            await self._save(self._path, with_minute=False)
+            await self._save(with_minute=False)
 
     async def _record(self) -> None:
         while self._pending:
@@ -127,18 +128,11 @@ class TrafficRecording:
             _log.warning("ignoring the traffic history in %s: %s", path, error)
             self.recorder.clear()
 
-    async def _save(self, path: Path, *, with_minute: bool) -> None:
+    async def _save(self, *, with_minute: bool) -> None:
         self._saved_at = time.monotonic()
         dumped = slices.sliced(self.recorder.dump(with_minute=with_minute))
         lines = [line.encode() async for line in dumped]
-        try:
-            await disk.run(_write_lines, path, lines)
-        except OSError as error:
-            if not self._save_failed:
-                _log.warning("cannot save the traffic history in %s: %s", path, error.strerror)
-            self._save_failed = True
-        else:
-            self._save_failed = False
+        self._file.save(await asyncio.to_thread(_compress, lines))
 
 
 def _read_lines(path: Path) -> list[bytes]:
@@ -146,5 +140,6 @@ def _read_lines(path: Path) -> list[bytes]:
     return gzip.decompress(path.read_bytes()).splitlines()
 
 
-def _write_lines(path: Path, lines: Sequence[bytes]) -> None:
-    write_atomic(path, gzip.compress(b"\n".join(lines), compresslevel=1))
+def _compress(lines: Sequence[bytes]) -> bytes:
+    # The timestamp makes each save rewrite the file, whose age says which deletions it reflects.
+    return gzip.compress(b"\n".join(lines), compresslevel=1, mtime=None)

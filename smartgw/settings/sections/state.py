@@ -1,6 +1,7 @@
 """The `[state]` section of the settings."""
 
 import re
+from pathlib import Path
 from typing import Annotated, Literal
 
 from pydantic import (
@@ -128,3 +129,7 @@ class StateConfig(Section):
             fix = "set state.dir to a directory that persists across restarts"
             refuse("needs state.dir, where a remote gateway keeps its own key", fix)
         return value
+
+    def file(self, name: str) -> Path | None:
+        """Return the path of a file in `dir`, or None if that is not set."""
+        return None if self.dir is None else self.dir / name

@@ -161,7 +161,8 @@ async def test_a_gateway_that_has_missed_changes_is_unready_and_is_named(pair, m
         await until(lambda: not core.readiness.ready and core.staleness._published.apps)
         assert await pair.admitted() == PUBLIC - {"other public app"}
 
-        await until(lambda: core.staleness._saved.apps)
+        await until(lambda: core.staleness._saved.value.apps)
+        await core.staleness._saved.flush(seconds=None)
         restarted = StalenessWatcher(core)
         await restarted.start()
         await restarted.stop()

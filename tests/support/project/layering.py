@@ -53,7 +53,7 @@ DOES_IO = _patterns("""
         sessions sessions_api
     smartgw.features.dashboard: pages
     smartgw.features.distribution: downloads
-    smartgw.features.dns: catalog failover pool_file shadows store
+    smartgw.features.dns: catalog failover shadows store
     smartgw.features.domains: addresses prober shared_target_api waiters
     smartgw.features.gateways: gateways_api host_access join_api lifecycle local machines_api
         ownership redundancy rotation

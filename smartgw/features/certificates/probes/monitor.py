@@ -12,18 +12,16 @@ import time
 from collections import deque
 from collections.abc import Callable, Mapping
 from dataclasses import asdict
-from pathlib import Path
 from typing import Any, Final
 from weakref import WeakValueDictionary
 
 from smartgw.base import pacing
-from smartgw.base.os import disk
+from smartgw.base.os.saved_value import SavedValue
 from smartgw.control.context import Context
 from smartgw.control.health.heartbeat import MAX_PROBED, GatewayReport
 from smartgw.features.certificates.probes.schedule import MIN_INTERVAL_SECONDS, ProbeSchedule
 from smartgw.features.certificates.probes.service import Probes
 from smartgw.features.certificates.probes.verdict import Routing
-from smartgw_hosts.files import write_atomic
 from smartgw_hosts.tasks import cancel_and_wait, spawn, wait_at_most
 
 _FILE: Final = "probes.json"
@@ -47,9 +45,14 @@ class ProbeMonitor:
     """
 
     def __init__(self, context: Context, probes: Probes) -> None:
-        folder = context.settings.state.dir
-        self._file = None if folder is None else folder / _FILE
-        self._saved = {} if self._file is None else _load(self._file)
+        self._file = SavedValue[dict[str, Routing]](
+            context.settings.state.file(_FILE),
+            "the probe results",
+            default={},
+            decode=lambda data: {name: Routing(**each) for name, each in json.loads(data).items()},
+            encode=lambda results: json.dumps(results, default=asdict),
+        )
+        self._saved = dict(self._file.load())
         self.results: dict[str, Routing] = {}
         self.on_result: list[Callable[[str], None]] = []
         self._heartbeat = context.heartbeat
@@ -59,18 +62,14 @@ class ProbeMonitor:
         self._announced: deque[tuple[float, str, str]] = deque(maxlen=MAX_PROBED)
         self._locks = WeakValueDictionary[str, asyncio.Lock]()
         self._wake = asyncio.Event()
-        self._unsaved = asyncio.Event()
-        self._tasks = {
-            asyncio.create_task(self._run(), name="probes"),
-            asyncio.create_task(self._save_changes(), name="saving probes"),
-        }
+        self._tasks = {asyncio.create_task(self._run(), name="probes")}
         context.heartbeat.on_report.append(self._on_report)
         context.heartbeat.reporters.append(self._report)
 
     async def stop(self) -> None:
         """Stop probing, and save the results."""
         await cancel_and_wait(*self._tasks)
-        await self._save()
+        await self._file.close()
 
     def watch(self, hostname: str, tenant: str, *, at_once: bool, is_own: bool = False) -> None:
         """Probe a hostname regularly.
@@ -94,7 +93,7 @@ class ProbeMonitor:
         """Stop probing a hostname, and discard its result."""
         self._schedule.remove(hostname)
         if self.results.pop(hostname, None) is not None:
-            self._unsaved.set()
+            self._save_soon()
 
     def probe_soon(self, hostname: str) -> None:
         """Probe a hostname ahead of schedule, if it is watched."""
@@ -130,7 +129,7 @@ class ProbeMonitor:
         previous = self.results.get(hostname, Routing())
         self.results[hostname] = routing
         if routing != previous:
-            self._unsaved.set()
+            self._save_soon()
         if routing.outcome != previous.outcome:
             self._announced.append((time.monotonic(), hostname, routing.outcome))
             self._heartbeat.report_soon()
@@ -168,29 +167,6 @@ class ProbeMonitor:
             if self.results.get(hostname, Routing()).outcome != outcome:
                 self.probe_soon(hostname)
 
-    async def _save_changes(self) -> None:
-        while True:
-            await self._unsaved.wait()
-            await self._save()
-            await asyncio.sleep(1 + _SAVE_SECONDS_PER_NAME * len(self.results))
-
-    async def _save(self) -> None:
-        has_changes = self._unsaved.is_set()
-        self._unsaved.clear()
-        if has_changes and self._file is not None:
-            await disk.run(_write, self._file, dict(self.results))
-
-
-def _load(path: Path) -> dict[str, Routing]:
-    """Read saved results. If the file is missing or damaged, the hostnames are probed again."""
-    try:
-        return {name: Routing(**saved) for name, saved in json.loads(path.read_bytes()).items()}
-    except OSError, ValueError, TypeError, AttributeError:
-        return {}
-
-
-def _write(path: Path, results: Mapping[str, Routing]) -> None:
-    try:
-        write_atomic(path, json.dumps(results, default=asdict))
-    except OSError as error:
-        _log.info("cannot save the probe results to %s: %s", path, error.strerror)
+    def _save_soon(self) -> None:
+        interval = 1 + _SAVE_SECONDS_PER_NAME * len(self.results)
+        self._file.save_soon(self.results.copy, interval=interval)

@@ -18,6 +18,7 @@ from typing import Final
 from pydantic import TypeAdapter
 
 from smartgw.base.os import disk
+from smartgw.base.os.saved_value import SavedValue
 from smartgw.features.certificates.bucket_file import RecordCache, is_corruption
 from smartgw.features.certificates.data.cache import LOOKUP_TTL_SECONDS
 from smartgw.features.certificates.data.records import (
@@ -38,7 +39,6 @@ from smartgw.settings.gateway import Settings
 from smartgw.state.config_state import KeyValueEntry
 from smartgw.telemetry.problem import Finding
 from smartgw_certs.pending import PendingOrder
-from smartgw_hosts.files import write_atomic
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.tasks import cancel_and_wait
@@ -93,10 +93,14 @@ class CertificateReceiver:
         self._serve = serve
         self._wait_served = wait_served
         self._publish_plan = publish_plan
-        self._plan_file = path.with_suffix(".plan")
-        self._plan = SourcePlan()
-        with contextlib.suppress(OSError, ValueError):
-            self._plan = _PLAN.validate_json(self._plan_file.read_bytes())
+        self._plan = SavedValue(
+            path.with_suffix(".plan"),
+            "the certificate plan",
+            default=SourcePlan(),
+            decode=_PLAN.validate_json,
+            encode=_PLAN.dump_json,
+        )
+        self._plan.load()
         self._index_version = ""
         self._orders_version = ""
         self._orders: Mapping[str, PendingOrder] = {}
@@ -110,12 +114,13 @@ class CertificateReceiver:
     def start(self) -> None:
         """Serve the stored certificates, and start polling."""
         self._serve(self._records.path, {})
-        self._publish_plan(self._plan)
+        self._publish_plan(self._plan.value)
         self._task = asyncio.create_task(self._run(), name="remote certificates")
 
     async def hand_over(self) -> None:
         """Stop writing the file, so that the next process can take over."""
         await cancel_and_wait(self._task)
+        await self._plan.close()
 
     async def stop(self) -> None:
         """Stop polling and close the file."""
@@ -217,12 +222,9 @@ class CertificateReceiver:
 
     async def _apply_plan(self, plan: SourcePlan) -> None:
         """Publish a changed plan, and save it for a start without sources."""
-        if plan != self._plan:
-            self._plan = plan
+        if plan != self._plan.value:
+            self._plan.save(plan)
             self._publish_plan(plan)
-            # The bundle cache is in the same directory, and already reports errors.
-            with contextlib.suppress(OSError):
-                await disk.run(write_atomic, self._plan_file, _PLAN.dump_json(plan))
 
     async def _apply_orders(self, response: CertificateResponse) -> None:
         if response.orders_version != self._orders_version:

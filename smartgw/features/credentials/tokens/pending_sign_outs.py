@@ -5,28 +5,26 @@ trying to end it everywhere.
 """
 
 import asyncio
-import json
-import logging
 import time
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Final, NamedTuple
 
+from pydantic import TypeAdapter
+
+from smartgw.base.os.saved_value import SavedValue
 from smartgw.control.api.authentication import LinkSession
 from smartgw.control.context import Context
 from smartgw.features.credentials.tokens.records import TokenRole, token_key
 from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.interface import ChangeRefused, Conflict, StateStore, StateUnavailable
-from smartgw_hosts.files import write_atomic
 
 FILE_NAME: Final = "sign-outs.json"
 _MAX_SESSIONS: Final = 1_000
 
 EndLinkSession = Callable[[ConfigState, LinkSession], StateChange]
 """Plans to end the session of a sign-in link."""
-
-_log = logging.getLogger(__name__)
 
 
 class EndedSession(NamedTuple):
@@ -41,15 +39,22 @@ class EndedSession(NamedTuple):
     link_started: float | None = None
 
 
+_SESSIONS: Final = TypeAdapter(list[EndedSession])
+
+
 class PendingSignOuts:
     """Keeps sign-outs in `state.dir` until they are stored."""
 
     def __init__(self, context: Context, end_link_session: EndLinkSession) -> None:
         self._context = context
         self._end_link_session = end_link_session
-        folder = context.settings.state.dir
-        self._file = None if folder is None else folder / FILE_NAME
-        self._file_lock = asyncio.Lock()
+        self._file = SavedValue[list[EndedSession]](
+            context.settings.state.file(FILE_NAME),
+            "the pending sign-outs",
+            default=[],
+            decode=_SESSIONS.validate_json,
+            encode=_SESSIONS.dump_json,
+        )
         self._pending: dict[str, EndedSession] = {}
         # The gateway applies a change a moment after it is stored.
         self._stored: deque[str] = deque(maxlen=_MAX_SESSIONS)
@@ -63,17 +68,7 @@ class PendingSignOuts:
 
     async def load(self) -> None:
         """Read the sign-outs that an earlier process could not store."""
-        if self._file is None:
-            return
-        try:
-            rows = json.loads(await asyncio.to_thread(self._file.read_bytes))
-            for session_id, expires, started in rows:
-                link_started = None if started is None else float(started)
-                self._pending[session_id] = EndedSession(session_id, float(expires), link_started)
-        except FileNotFoundError:
-            pass
-        except (OSError, TypeError, ValueError) as error:
-            _log.warning("cannot read %s, so its sessions work again: %s", self._file, error)
+        self._pending |= {each.id: each for each in await asyncio.to_thread(self._file.load)}
 
     async def add(self, session: EndedSession) -> None:
         """End a session at this gateway."""
@@ -112,11 +107,5 @@ class PendingSignOuts:
                     await self.store(store, session)
 
     async def _save(self) -> None:
-        if self._file is None:
-            return
-        async with self._file_lock:
-            content = json.dumps([*self._pending.values()])
-            try:
-                await asyncio.to_thread(write_atomic, self._file, content)
-            except OSError as error:
-                _log.warning("cannot save the pending sign-outs to %s: %s", self._file, error)
+        self._file.save([*self._pending.values()])
+        await self._file.flush(seconds=None)  # a restart must not bring the session back

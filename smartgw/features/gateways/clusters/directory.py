@@ -9,7 +9,6 @@ import random
 import ssl
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Protocol
@@ -18,7 +17,7 @@ from urllib.parse import urlsplit
 import aiohttp
 
 from smartgw.base.http_client import fetch
-from smartgw.base.os import disk
+from smartgw.base.os.saved_value import SavedValue
 from smartgw.features.gateways.clusters.problems import directory_findings
 from smartgw.routing.clusters.view import (
     REJECTION_REASONS,
@@ -31,7 +30,6 @@ from smartgw.settings.sections.peers import PeersConfig
 from smartgw.telemetry.metrics import Family, by_label, counter, gauge
 from smartgw.telemetry.problem import Finding
 from smartgw_hosts.file_watch import FileWatch
-from smartgw_hosts.files import write_atomic
 from smartgw_hosts.ownership.clusters import (
     MAX_BYTES,
     PATH,
@@ -165,13 +163,6 @@ START_SECONDS = 5.0
 _log = logging.getLogger(__name__)
 
 
-def _load_saved(file: Path | None) -> ClusterList | None:
-    try:
-        return None if file is None else parse(file.read_bytes())
-    except OSError, ListRefused:
-        return None
-
-
 class DirectoryFollower:
     """Keeps `view` in sync with the cluster directory, and calls `changed` with each new view.
 
@@ -199,10 +190,15 @@ class DirectoryFollower:
         self._log = RateLimitedLogger(60.0, _log)
         self._wake = asyncio.Event()
         self._polled = asyncio.Event()
-        self._unsaved = asyncio.Event()
         self._tasks: list[asyncio.Task[None]] = []
-        self._saved_file = saved_file
-        self._saved = _load_saved(saved_file)
+        self._saved = SavedValue[ClusterList | None](
+            saved_file,
+            "the last cluster list",
+            default=None,
+            decode=parse,
+            encode=lambda clusters: None if clusters is None else clusters.text(),
+        )
+        self._saved.load()
         self._apply_settings(settings)
         self.view = self._current()
         self._mode_transitions[self.view.mode] = 1
@@ -214,7 +210,6 @@ class DirectoryFollower:
         self._tasks = [
             asyncio.create_task(self._run(), name="directory"),
             asyncio.create_task(self._watch_grace(), name="directory grace period"),
-            asyncio.create_task(self._save_changes(), name="saving the directory"),
         ]
         if self._sources:
             try:
@@ -228,6 +223,7 @@ class DirectoryFollower:
 
     async def stop(self) -> None:
         await cancel_and_wait(*self._tasks)
+        await self._saved.close()
 
     def configure(self, settings: PeersConfig) -> None:
         """Apply new settings. The current list stays active until a new one is read."""
@@ -327,7 +323,7 @@ class DirectoryFollower:
         if not self._sources:
             self._directory = None
         elif self._directory is None:
-            self._directory = Directory(self._own_id, settings.grace_period, self._saved)
+            self._directory = Directory(self._own_id, settings.grace_period, self._saved.value)
         else:
             self._directory.configure(settings.grace_period)
 
@@ -372,8 +368,8 @@ class DirectoryFollower:
                 continue
             self._record_success(source)
             directory.activate(result.clusters, time.monotonic(), result.age)
-            if directory.last_known != self._saved:
-                self._unsaved.set()
+            if directory.last_known is not None:
+                self._saved.save(directory.last_known)
             break
         else:
             directory.failed(time.monotonic())
@@ -401,18 +397,6 @@ class DirectoryFollower:
             if directory is not None and directory.due is not None:
                 directory.tick(time.monotonic())
                 self._publish_view()
-
-    async def _save_changes(self) -> None:
-        """Save the last known list in its own task, because a stalled disk must not stop polls."""
-        while self._saved_file is not None:
-            await self._unsaved.wait()
-            self._unsaved.clear()
-            clusters = None if self._directory is None else self._directory.last_known
-            if clusters is not None and clusters != self._saved:
-                # The state snapshot is in the same directory, and already reports errors.
-                with suppress(OSError):
-                    await disk.run(write_atomic, self._saved_file, clusters.text())
-                    self._saved = clusters
 
     def _current(self) -> ClusterView:
         directory = self._directory

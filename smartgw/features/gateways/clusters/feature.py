@@ -40,7 +40,7 @@ class ClustersFeature(Feature):
         settings = context.settings
         identity = load_cluster_identity(settings)
         key = None if identity is None else identity.public_key
-        saved_file = settings.state.dir and settings.state.dir / "clusters.last"
+        saved_file = settings.state.file("clusters.last")
         self.directory = DirectoryFollower(
             settings.cluster, key, settings.peers, self._publish, saved_file
         )
