@@ -75,6 +75,11 @@ _MAX_CACHED_NAME_BYTES = 64
 _MAX_CACHED_LINE_BYTES: Final = 256
 
 
+def _allows_any_spelling(kind: int) -> bool:
+    """Return False for the kinds of header that an unusual spelling could smuggle to an app."""
+    return kind == PASS or kind >= ANY_SPELLING
+
+
 class _VolatileHeader:
     """One spelling of a volatile header, in a chain of those with the same first byte."""
 
@@ -136,7 +141,8 @@ class HeaderClassifier:
         if kind is None:
             plain = normalize_header_name(name)
             kind = DROP if plain in _FRAMING else self._classify(plain)
-            if kind != PASS and kind < ANY_SPELLING and plain != lower:
+            is_unusual_spelling = plain != lower  # such as X_Forwarded_For
+            if is_unusual_spelling and not _allows_any_spelling(kind):
                 kind = DROP
         if len(name) <= _MAX_CACHED_NAME_BYTES:
             self._kind_cache.put(name, kind, len(name))

@@ -332,6 +332,11 @@ class GatewayReport(ReportModel):
         return f"{self.cluster}/{self.gateway}"
 
     @property
+    def is_remote(self) -> bool:
+        """Whether this is a remote gateway, whose reports another gateway relays."""
+        return bool(self.tenants)
+
+    @property
     def is_ready(self) -> bool:
         """Whether the gateway takes new clients. One that is starting is about to."""
         return not (self.stopping or self.drained or self.leaving)
@@ -424,7 +429,7 @@ def decode(payload: bytes, subject: str, keys: Sequence[PublicKey]) -> GatewayRe
     except ValidationError, ValueError:
         return None
     # Any gateway in the cluster may relay a remote gateway's report.
-    sender = subject.split(".")[-2] if report.tenants else report.gateway
+    sender = subject.split(".")[-2] if report.is_remote else report.gateway
     return report if subject == subject_of(report.cluster, sender) else None
 
 

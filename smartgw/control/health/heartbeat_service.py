@@ -376,9 +376,9 @@ class Heartbeat:
         report = decode(payload, self._subject, self._keys_of(self._settings.cluster))
         if report is None:
             return
-        if report.tenants:
+        if report.is_remote:
             self.reports.record(report, now, self._revision())
-        else:
+        else:  # it describes the sender, which shares this process's name
             self._successor_ready_at = now if report.is_ready else -math.inf
 
     def _keys_of(self, cluster: str) -> Sequence[PublicKey]:

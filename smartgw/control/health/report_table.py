@@ -93,7 +93,7 @@ class ReportTable:
         self._stopped.pop(key, None)
         if report.leaving:
             self._reports.pop(key, None)
-            if not report.tenants:
+            if not report.is_remote:
                 self._stopped[key] = report.model_copy(update={"problems": ()}), now
             if len(self._stopped) > MAX_GATEWAYS:
                 del self._stopped[next(iter(self._stopped))]
@@ -167,8 +167,8 @@ class ReportTable:
             )
 
     def _has_room(self, report: GatewayReport) -> bool:
-        remote = sum(bool(entry.report.tenants) for entry in self._reports.values())
-        if report.tenants:
+        remote = sum(entry.report.is_remote for entry in self._reports.values())
+        if report.is_remote:
             return remote < MAX_REMOTE_GATEWAYS
         return len(self._reports) - remote < MAX_GATEWAYS
 
@@ -182,7 +182,7 @@ class ReportTable:
         This is the first sign that a machine or its NATS server has been lost.
         """
         is_late = (
-            LATE_SECONDS <= now - entry.at < SILENT_SECONDS and not entry.report.tenants
+            LATE_SECONDS <= now - entry.at < SILENT_SECONDS and not entry.report.is_remote
             for entry in self._reports.values()
         )
         has_stopped = (now - at < SILENT_SECONDS for _, at in self._stopped.values())
@@ -191,13 +191,13 @@ class ReportTable:
     def timely(self, now: float) -> Iterator[GatewayReport]:
         """Yield the reports that are not late, excluding those of remote gateways."""
         for entry in self._reports.values():
-            if now - entry.at < LATE_SECONDS and not entry.report.tenants:
+            if now - entry.at < LATE_SECONDS and not entry.report.is_remote:
                 yield entry.report
 
     def recent(self, now: float) -> Iterator[GatewayReport]:
         """Like `timely`, but tolerate a lost report."""
         for entry in self._reports.values():
-            if now - entry.at < MISSING_SECONDS and not entry.report.tenants:
+            if now - entry.at < MISSING_SECONDS and not entry.report.is_remote:
                 yield entry.report
 
     def is_reporting(self, cluster: str, now: float) -> bool:
@@ -210,7 +210,7 @@ class ReportTable:
             entry.at
             for entry in self._reports.values()
             if entry.report.cluster == cluster
-            and not (entry.report.tenants or entry.report.drained)
+            and not (entry.report.is_remote or entry.report.drained)
             and entry.report.mode != "starting"
         )
         return max(times, default=-math.inf)
@@ -220,7 +220,7 @@ class ReportTable:
         times = (
             entry.at
             for entry in self._reports.values()
-            if cluster in entry.report.reaches and not entry.report.tenants
+            if cluster in entry.report.reaches and not entry.report.is_remote
         )
         return max(times, default=-math.inf)
 
@@ -230,7 +230,7 @@ class ReportTable:
         `listening` is when NATS connected, because no report could arrive before then.
         """
         for entry in self._reports.values():
-            limit = SILENT_SECONDS if entry.report.tenants else MISSING_SECONDS
+            limit = SILENT_SECONDS if entry.report.is_remote else MISSING_SECONDS
             yield Presence(entry.report, now - entry.at, now - max(entry.at, listening) >= limit)
         for report, at in self._stopped.values():
             if now - at < FORGET_SECONDS:
@@ -241,14 +241,14 @@ class ReportTable:
         for entry in self._reports.values():
             if (
                 entry.report.cluster == cluster
-                and not entry.report.tenants
+                and not entry.report.is_remote
                 and now - entry.at < REPLICA_TTL_SECONDS
             ):
                 yield entry.report
 
     def gateways(self, cluster: str) -> Iterator[Subject]:
         """Yield the known gateways of a cluster, excluding remote gateways."""
-        reports = (entry.report for entry in self._reports.values() if not entry.report.tenants)
+        reports = (entry.report for entry in self._reports.values() if not entry.report.is_remote)
         return (
             gateway_subject(cluster, entry.gateway) for entry in reports if entry.cluster == cluster
         )
@@ -282,7 +282,7 @@ class ReportTable:
         serving = Counter(
             entry.report.cluster
             for entry in running
-            if not (entry.silent or entry.report.drained or entry.report.tenants)
+            if not (entry.silent or entry.report.drained or entry.report.is_remote)
         )
         serving[own_cluster] += 1
         for missing in running:
@@ -296,7 +296,7 @@ class ReportTable:
                 "cluster": report.cluster,
                 "seconds": round(missing.seconds),
                 "left": ""
-                if report.tenants
+                if report.is_remote
                 else _redundancy_note(report.cluster, serving[report.cluster]),
             }
             subject = gateway_subject(report.cluster, report.gateway)

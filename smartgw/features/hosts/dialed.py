@@ -321,7 +321,11 @@ class TunneledHosts:
             self._hosts[claims.host_id] = host
         return host
 
-    def check_process(self, handshake: TunnelHandshake, client: str, now: float) -> None:
+    def connected_ids(self) -> set[str]:
+        """Return the IDs of the hosts that have a tunnel to this gateway."""
+        return set(self.boots)
+
+    def refuse_if_id_is_held(self, handshake: TunnelHandshake, client: str, now: float) -> None:
         """Raise HandshakeRefused if the sender must leave the host ID to its holder.
 
         The handshake's signature must already be verified. A copy is a process on another machine.

@@ -90,9 +90,11 @@ class SiblingRoutes:
             yield Finding(TUNNELS_MISSING, {"why": why}, severity=Severity.INFO)
 
     async def _update_served(self) -> None:
-        # The record of a host does not change as soon as its last tunnel closes.
-        connected = set(self._tunneled.boots)
-        self._changed.update(self._tunneled.with_containers(connected ^ self._connected))
+        """Update what each changed host serves, and note whether the summary is then stale."""
+        # Opening or closing a host's last tunnel does not change its record at once.
+        connected = self._tunneled.connected_ids()
+        joined_or_left = connected ^ self._connected
+        self._changed.update(self._tunneled.with_containers(joined_or_left))
         self._connected = connected
         async for host_id, record in self._known.take_changed(self._changed):
             before = self._served.get(host_id)

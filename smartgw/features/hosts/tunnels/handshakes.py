@@ -178,7 +178,7 @@ class TunnelAdmission:
         handshake = pending.opening
         claims, description = handshake.claims, handshake.description
         # Nothing is awaited from here on, so no other process can take over before `add_tunnel`.
-        self._hosts.check_process(handshake, pending.client, time.monotonic())
+        self._hosts.refuse_if_id_is_held(handshake, pending.client, time.monotonic())
         replicas = [replica for replica, _ in self._hosts.tunnels(claims.host_id)]
         if replicas.count(pending.replica_id) >= _MAX_TUNNELS_PER_HOST:
             return RefusedTunnel(
@@ -243,11 +243,15 @@ class TunnelAdmission:
             return RefusedTunnel(HandshakeReason.NOT_READY, "internal gateway error; try again")
 
     async def _standby(self, pending: HandshakeRequest) -> bytes | RefusedTunnel:
-        """Tell a process whether it may open tunnels, or whether it must hurry to stop."""
+        """Answer a process that waits to open tunnels, or that is about to stop.
+
+        Any answer other than a refusal lets the first one connect. The second one reads
+        `has_substitute`, because it must hurry to stop unless another host serves its apps.
+        """
         admission = await self._authenticate(pending, self._trust(pending))
         if isinstance(admission, RefusedTunnel):
             return admission
-        self._hosts.check_process(pending.opening, pending.client, time.monotonic())
+        self._hosts.refuse_if_id_is_held(pending.opening, pending.client, time.monotonic())
         if not self._has_all_hosts():
             return RefusedTunnel(HandshakeReason.NOT_READY, "the gateway is starting or stopping")
         return json.dumps({"has_substitute": self._has_substitute(admission)}).encode()

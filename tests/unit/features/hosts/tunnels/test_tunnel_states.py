@@ -82,9 +82,9 @@ def test_a_waiting_copy_does_not_replace_a_restarted_original() -> None:
     hosts = TunneledHosts(reconnect_timeout=2.0, retention=300.0)
     hosts.add_tunnel(("a", 1), started("original", 3), GRANT, 1.0)
     with pytest.raises(HandshakeRefused, match="another machine"):
-        hosts.check_process(started("copy", 2, standby=True), "", 60.0)
+        hosts.refuse_if_id_is_held(started("copy", 2, standby=True), "", 60.0)
     hosts.remove_tunnel(("a", 1), "drained", 60.0)
-    hosts.check_process(started("copy", 2, standby=True), "", 70.0)
+    hosts.refuse_if_id_is_held(started("copy", 2, standby=True), "", 70.0)
 
 
 def test_enrollment_changes_apply_to_tunnel_hosts() -> None:
