@@ -1667,6 +1667,8 @@ class UsageAmounts(TypedDict):
     cost: float
     bytes_received: int
     bytes_sent: int
+    failures: int
+    cache_write: int
 
 class UsagePage(TypedDict):
     usage: list[UsageRow]
@@ -1684,6 +1686,8 @@ class UsageRow(TypedDict):
     cost: float
     bytes_received: int
     bytes_sent: int
+    failures: int
+    cache_write: int
     day: NotRequired[str]
     tenant: NotRequired[str]
     app_id: NotRequired[str]

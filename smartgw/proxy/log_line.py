@@ -107,7 +107,7 @@ _GAVE_UP_SECONDS: Final = 10.0
 _AUTH_FAILURES: Final = frozenset(
     (Reason.UNAUTHORIZED.value, Reason.CREDENTIAL_EXPIRED.value, Reason.NOT_ALLOWED.value)
 )
-_NO_COST: Final[CallCost] = (None, None, None, None, None, None, 0, 0)
+_NO_COST: Final = CallCost(None)
 _QUERY: Final = 0x3F
 """The question mark. Searching for an int is ten times faster than for bytes."""
 
@@ -234,7 +234,7 @@ def _call_cost(exchange: Exchange) -> CallCost:
     """Return the caller and the cost of the call."""
     consumer, call = exchange.consumer, exchange.call
     caller = None if consumer is None else consumer.text
-    return (caller, None, None, None, None, None, 0, 0) if call is None else call.cost(caller)
+    return CallCost(caller) if call is None else call.cost(caller)
 
 
 class _Sample:
@@ -411,8 +411,12 @@ def count_usage(entry: Entry, counts: TrafficCounts) -> None:
         _count_call(entry, counts)
 
 
+def _json_number(number: int | None) -> str:
+    return "null" if number is None else str(number)
+
+
 def _has_reserved(cost: CallCost | None) -> bool:
-    return cost is not None and cost[1] is not None
+    return cost is not None and cost.reserved is not None
 
 
 def _count_call(entry: Entry, counts: TrafficCounts) -> None:
@@ -421,14 +425,14 @@ def _count_call(entry: Entry, counts: TrafficCounts) -> None:
     report = entry[_REPORT]
     if report is None and entry[_FORWARD] is not None and reason is None:
         return
-    cost = entry[_COST]
-    caller, _, units, prompt, cached, output, _, _ = _NO_COST if cost is None else cost
+    cost = entry[_COST] or _NO_COST
+    caller = cost.caller
     if caller is None:
         caller = UNKNOWN if reason in _AUTH_FAILURES else ANONYMOUS
     refused = reason is not None and 400 <= status < 500
     app_id = entry[_APP] or ""
     requests = 1 if report is None or report.counted else 0
-    numbers = [requests, units or 0, prompt or 0, cached or 0, output or 0]
+    numbers = [requests, cost.units or 0, cost.input or 0, cost.cached or 0, cost.output or 0]
     if report is None:
         counts.count_call((app_id, caller, status, refused, ""), [*numbers, 0, 0])
         return
@@ -438,7 +442,7 @@ def _count_call(entry: Entry, counts: TrafficCounts) -> None:
     counts.count_deployments(app_id, report)
     if report.operation:
         histograms = counts.model_histograms(labels_of(app_id, report))
-        histograms.observe(report, entry[_DURATION], prompt, output)
+        histograms.observe(report, entry[_DURATION], cost.input, cost.output)
 
 
 def _listed_path(target: bytes) -> str:
@@ -453,7 +457,7 @@ def _listed_path(target: bytes) -> str:
 def summarize(kind: str, entry: Entry, sampled: bool = False) -> FinishedRequest:
     """Return the summary of a request that operators see."""
     cost, user = entry[_COST], entry[_USER]
-    caller = user.decode("utf-8", "replace") if user else None if cost is None else cost[0]
+    caller = user.decode("utf-8", "replace") if user else None if cost is None else cost.caller
     request = FinishedRequest(
         kind,
         request_id=entry[_REQUEST_ID].decode("ascii"),
@@ -587,12 +591,13 @@ class Formatter:
         )
 
     def _cost(self, cost: CallCost) -> str:
-        caller, *numbers = cost
-        values = ["null" if number is None else str(number) for number in numbers]
+        caller = cost.caller
         text = (
             f',"caller":{self._escaped_values.get(caller) or self._escape_and_cache(caller)}'
-            f',"reserved_units":{values[0]},"units":{values[1]}'
-            f',"input_tokens":{values[2]},"cached_tokens":{values[3]},"output_tokens":{values[4]},"fallbacks":{values[5]}'
+            f',"reserved_units":{_json_number(cost.reserved)},"units":{_json_number(cost.units)}'
+            f',"input_tokens":{_json_number(cost.input)}'
+            f',"cached_tokens":{_json_number(cost.cached)}'
+            f',"output_tokens":{_json_number(cost.output)},"fallbacks":{cost.fallbacks}'
         )
         self._costs.put(cost, text, 2 * len(text))
         return text

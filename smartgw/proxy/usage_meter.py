@@ -11,7 +11,8 @@ from smartgw.base.errors import Reason
 from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.routing.access_config import budget_group_name
 from smartgw.routing.snapshot import Snapshot, VirtualHost
-from smartgw.telemetry.traffic_counts import ANONYMOUS, OTHER, UNKNOWN, MeteredUsage, UsageLabels
+from smartgw.telemetry.traffic_counts import ANONYMOUS, OTHER, UNKNOWN
+from smartgw.telemetry.usage_row import MeteredUsage, UsageKey, UsageSums
 from smartgw.transport.exchange import Exchange, PricedCall, Sent
 
 _AUTH_FAILURES: Final = frozenset(
@@ -19,6 +20,7 @@ _AUTH_FAILURES: Final = frozenset(
 )
 _SWITCHED_OFF: Final = frozenset((Reason.APP_SUSPENDED, Reason.DOMAIN_PAUSED))
 """These get a 503, but they are refusals, because nobody should pay for a site that is off."""
+_UNUSED: Final = UsageSums()
 _MAX_CACHED_HOSTNAMES: Final = 2_048
 """Clients choose the hostnames that match a wildcard, so the cache needs a limit."""
 
@@ -44,62 +46,14 @@ def configured_name(snapshot: Snapshot, app_id: str, hostname: bytes, listener: 
 
 
 class _Row:
-    """The usage of one combination of labels since the last report. See `UsageSums`."""
+    """The usage of one key since the last report."""
 
-    __slots__ = (
-        "bytes_received",
-        "bytes_sent",
-        "cached",
-        "calls",
-        "cost",
-        "denied",
-        "estimated",
-        "input",
-        "output",
-        "refusals",
-        "units",
-        "vhost",
-    )
+    __slots__ = ("key", "sums", "vhost")
 
-    def __init__(self, vhost: VirtualHost) -> None:
+    def __init__(self, key: UsageKey, vhost: VirtualHost) -> None:
+        self.key = key
+        self.sums = UsageSums()
         self.vhost = vhost
-        self.calls = 0
-        self.refusals = 0
-        self.units = 0
-        self.input = 0
-        self.cached = 0
-        self.output = 0
-        self.estimated = 0
-        self.cost = 0
-        self.bytes_received = 0
-        self.bytes_sent = 0
-        self.denied = 0
-
-    def add_cost(self, call: PricedCall) -> None:
-        _, _, units, prompt, cached, output, _, denied = call.cost(None)
-        self.units += units or 0
-        self.input += prompt or 0
-        self.cached += cached or 0
-        self.output += output or 0
-        self.denied = max(self.denied, denied)
-        if call.report is not None:
-            self.estimated += int(call.report.estimated)
-            self.cost += call.report.cost
-
-    def numbers(self) -> list[int]:
-        return [
-            self.calls,
-            self.refusals,
-            self.units,
-            self.input,
-            self.cached,
-            self.output,
-            self.estimated,
-            self.cost,
-            self.bytes_received,
-            self.bytes_sent,
-            self.denied,
-        ]
 
 
 class _Stream:
@@ -122,7 +76,7 @@ class UsageMeter:
     """Counts the usage of one process between two reports."""
 
     def __init__(self) -> None:
-        self._rows: dict[UsageLabels, _Row] = {}
+        self._rows: dict[tuple[str, ...], _Row] = {}
         self._anonymous_rows: dict[bytes, _Row] = {}
         self._streams: dict[Exchange, _Stream] = {}
 
@@ -147,24 +101,26 @@ class UsageMeter:
         is_forwarded = exchange.forward_token is not None
         if is_forwarded and call is None:
             return
-        row = self._row(exchange, vhost, snapshot, stream)
+        sums = self._row(exchange, vhost, snapshot, stream).sums
         counts_here = not is_forwarded
         if call is not None:
-            row.add_cost(call)
+            _add_cost(sums, call)
             if call.report is not None:
                 counts_here = call.report.counted
         is_counted = stream is not None and stream.is_counted
         if _is_refused(exchange) and not is_counted:
-            row.refusals += int(counts_here)
+            sums.refusals += int(counts_here)
             return
         if counts_here and not is_counted:
-            row.calls += 1
+            sums.calls += 1
+            if _is_platform_failure(exchange):
+                sums.failures += 1
         if stream is not None:
             stream.is_counted = True
-            _add_new_bytes(row, stream, exchange.received, _billable_bytes(exchange))
+            _add_new_bytes(sums, stream, exchange.received, _billable_bytes(exchange))
         elif not is_forwarded:
-            row.bytes_received += exchange.received
-            row.bytes_sent += _billable_bytes(exchange)
+            sums.bytes_received += exchange.received
+            sums.bytes_sent += _billable_bytes(exchange)
 
     def take(self, snapshot: Snapshot) -> list[MeteredUsage]:
         """Return the usage since the last call, including that of open streams."""
@@ -175,11 +131,9 @@ class UsageMeter:
                 closed.append(exchange)
         for exchange in closed:
             del self._streams[exchange]
-        usage: list[MeteredUsage] = []
-        for labels, row in self._rows.items():
-            numbers = row.numbers()
-            if any(numbers):
-                usage.append((labels, numbers))
+        usage: list[MeteredUsage] = [
+            (row.key, row.sums) for row in self._rows.values() if row.sums != _UNUSED
+        ]
         self._rows = {}
         self._anonymous_rows = {}
         return usage
@@ -199,10 +153,10 @@ class UsageMeter:
             sent += exchange.relay.bytes_sent
         has_begun = exchange.status != 0 and not stream.is_counted
         if has_begun or received != stream.received or sent != stream.sent:
-            row = self._row(exchange, vhost, snapshot, stream)
-            _add_new_bytes(row, stream, received, sent)
+            sums = self._row(exchange, vhost, snapshot, stream).sums
+            _add_new_bytes(sums, stream, received, sent)
             if has_begun:
-                row.calls += 1
+                sums.calls += 1
                 stream.is_counted = True
 
     def _row(
@@ -230,10 +184,14 @@ class UsageMeter:
             group = budget_group_name(consumer.budget_group)
         report = None if exchange.call is None else exchange.call.report
         model = "" if report is None else report.model
-        labels = (vhost.app_id, caller, model, vhost.tenant or DEFAULT_TENANT, group, name)
+        tenant = vhost.tenant or DEFAULT_TENANT
+        labels = (vhost.app_id, caller, model, tenant, group, name)  # cheaper than a `UsageKey`
         row = self._rows.get(labels)
         if row is None:
-            row = _Row(vhost)
+            key = UsageKey(
+                vhost.app_id, caller, model=model, tenant=tenant, group=group, hostname=name
+            )
+            row = _Row(key, vhost)
             self._rows[labels] = row
         if is_plain and len(self._anonymous_rows) < _MAX_CACHED_HOSTNAMES:
             row.vhost = vhost
@@ -255,15 +213,33 @@ def _is_refused(exchange: Exchange) -> bool:
     return exchange.sent is Sent.NONE or (exchange.call is not None and exchange.call.is_model)
 
 
+def _is_platform_failure(exchange: Exchange) -> bool:
+    """Return whether the client got a gateway's server error instead of the app's response."""
+    return exchange.reason is not None and exchange.status >= 500
+
+
+def _add_cost(sums: UsageSums, call: PricedCall) -> None:
+    cost = call.cost(None)
+    sums.units += cost.units or 0
+    sums.input += cost.input or 0
+    sums.cached += cost.cached or 0
+    sums.cache_write += cost.cache_write or 0
+    sums.output += cost.output or 0
+    sums.denied = max(sums.denied, cost.denied)
+    if call.report is not None:
+        sums.estimated += int(call.report.estimated)
+        sums.cost += call.report.cost
+
+
 def _billable_bytes(exchange: Exchange) -> int:
     """Return the response's bytes so far, unless it is the gateway's page for a server error."""
-    return 0 if exchange.reason is not None and exchange.status >= 500 else exchange.sent_bytes
+    return 0 if _is_platform_failure(exchange) else exchange.sent_bytes
 
 
-def _add_new_bytes(row: _Row, stream: _Stream, received: int, sent: int) -> None:
-    row.bytes_received += received - stream.received
+def _add_new_bytes(sums: UsageSums, stream: _Stream, received: int, sent: int) -> None:
+    sums.bytes_received += received - stream.received
     stream.received = received
     # An app's 5xx response that breaks off stops being billable, but nothing is refunded.
     if sent > stream.sent:
-        row.bytes_sent += sent - stream.sent
+        sums.bytes_sent += sent - stream.sent
         stream.sent = sent

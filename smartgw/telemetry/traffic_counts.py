@@ -8,6 +8,7 @@ from smartgw.base.table_quota import TableQuota
 from smartgw.telemetry.app_outcomes import Outcomes
 from smartgw.telemetry.model_counts import CallReport, ModelHistograms, ModelLabels
 from smartgw.telemetry.recent_requests import RecentRequestLog
+from smartgw.telemetry.usage_row import MeteredUsage
 
 MAX_KEYS: Final = 1000
 """The maximum number of rows per tenant in each `TrafficCounts` table between two reports."""
@@ -19,10 +20,6 @@ limit.
 """
 CallKey = tuple[str, str, int, bool, str]
 """App id, caller, status, whether the gateway rejected the request with a 4xx, and model."""
-UsageLabels = tuple[str, str, str, str, str, str]
-"""App id, caller, model, tenant, budget group and hostname."""
-MeteredUsage = tuple[UsageLabels, list[int]]
-"""A row of usage, whose numbers are in the order of `UsageSums`."""
 VariantKey = tuple[str, int, bool]
 """Rollout id, step, and whether the request used the new rules."""
 

@@ -8,7 +8,7 @@ import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from enum import Enum, IntEnum, auto
-from typing import Final
+from typing import Final, NamedTuple
 
 from smartgw.base.capacity import CapacityLimit
 from smartgw.base.client_ip import client_ip_key, identity_key
@@ -311,16 +311,27 @@ class ConnectionPool(HostCandidate, ABC):
         return False
 
 
-CallCost = tuple[
-    str | None,  # id of the caller, None for an address
-    int | None,  # units reserved, or None if no host in this cluster received the request
-    int | None,  # units charged
-    int | None,  # prompt tokens, or None without valid usage data
-    int | None,  # prompt tokens that the host had cached
-    int | None,  # output tokens
-    int,  # number of fallbacks to another model server
-    int,  # the fewest units that the call needed, if a daily or monthly budget rejected it
-]
+class CallCost(NamedTuple):
+    """What a call has cost. The tokens are None without valid usage data.
+
+    Attributes:
+        caller: the id of the caller, or None for an address.
+        reserved: the units reserved, or None if no host in this cluster received the request.
+        units: the units charged.
+        cached, cache_write: the `input` tokens that the host read from and wrote to its cache.
+        fallbacks: how often the call went to another model server.
+        denied: the fewest units that the call needed, if a daily or monthly budget rejected it.
+    """
+
+    caller: str | None
+    reserved: int | None = None
+    units: int | None = None
+    input: int | None = None
+    cached: int | None = None
+    cache_write: int | None = None
+    output: int | None = None
+    fallbacks: int = 0
+    denied: int = 0
 
 
 class CallHandler(ABC):

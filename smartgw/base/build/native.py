@@ -54,6 +54,7 @@ MODULES = (
     "smartgw.features.models.data.usage",
     "smartgw.transport.upstream.peer_pool",
     "smartgw.telemetry.traffic_counts",
+    "smartgw.telemetry.usage_row",
     "smartgw.proxy.log_line",
     "smartgw.proxy.load_balancer",
     "smartgw.transport.client_address",

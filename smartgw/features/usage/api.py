@@ -24,7 +24,7 @@ from smartgw.control.api.operations import (
 from smartgw.control.api.responses import ApiError, bad_parameter, unavailable
 from smartgw.control.context import Context
 from smartgw.features.usage.callers import CALLER_COLUMNS, CallerDetails
-from smartgw.features.usage.formats import NUMBERS, UsageTable, UsageUnavailable
+from smartgw.features.usage.formats import UsageTable, UsageUnavailable
 from smartgw.features.usage.index import INDEXED_COLUMNS
 from smartgw.features.usage.report import (
     DIMENSIONS,
@@ -41,6 +41,7 @@ from smartgw.features.usage.service import (
     today,
 )
 from smartgw.features.usage.spending import SpendingTracker
+from smartgw.telemetry.usage_row import NUMBERS
 
 DEFAULT_DAYS: Final = 7
 MAX_ROWS: Final = 10_000
@@ -137,6 +138,14 @@ class UsageAmounts(Model):
     )
     bytes_sent: int = Field(
         examples=[2_400_000], description="Response bodies and WebSocket data to clients."
+    )
+    failures: int = Field(
+        examples=[2],
+        description="The calls that got a 5xx from the gateway instead of the app's response, for "
+        "example because no host was up. Subtract them to leave them off an invoice.",
+    )
+    cache_write: int = Field(
+        examples=[0], description="The input tokens that hosts wrote to their cache."
     )
 
 

@@ -2,18 +2,14 @@
 
 import json
 import zlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from itertools import chain
-from operator import add
 from typing import Final
 
 from smartgw.base.table_quota import TableQuota
 from smartgw.features.usage.formats import (
     MAX_DAYS,
     MAX_DOCUMENT_BYTES,
-    Row,
-    UsageKey,
-    UsageSums,
     UsageTable,
     write_document,
 )
@@ -23,7 +19,8 @@ from smartgw.features.usage.index import (
     index_entry,
     section_of,
 )
-from smartgw.telemetry.traffic_counts import ANONYMOUS, OTHER, UsageLabels
+from smartgw.telemetry.traffic_counts import ANONYMOUS, OTHER
+from smartgw.telemetry.usage_row import MeteredUsage, UsageKey, UsageSums
 
 MAX_ROWS: Final = 10_000
 """Maximum (app, caller) pairs per tenant, day and gateway. Additional pairs are aggregated."""
@@ -35,9 +32,8 @@ SHARDS: Final = 64
 """Tenants are spread over this many series of tables, so that one tenant's report reads little.
 Stored keys depend on this number.
 """
-_NUMBER_BYTES: Final = 100
+_NUMBER_BYTES: Final = 120
 """The room for a row's numbers, which keep growing after the row has been given to a part."""
-_UNITS: Final = UsageSums._fields.index("units")
 
 
 def shard_of(tenant: str) -> int:
@@ -57,7 +53,7 @@ class Part:
         self.day = day
         self.shard = shard
         self.number = number
-        self.rows: list[Row] = []
+        self.rows: list[MeteredUsage] = []
         self.size = 0
 
     def encode(self) -> bytes:
@@ -81,11 +77,11 @@ class IndexPart(Part):
 class _Row:
     """The running totals of a key, and the parts that contain them."""
 
-    __slots__ = ("document", "key", "numbers", "table")
+    __slots__ = ("document", "key", "sums", "table")
 
     def __init__(self, key: UsageKey) -> None:
         self.key = key
-        self.numbers = list(UsageSums())
+        self.sums = UsageSums()
         self.table: Part | None = None
         self.document: Part | None = None
 
@@ -94,7 +90,7 @@ class _Day:
     """The rows of one day, shared among tenants. Its parts are numbered from `first_number`."""
 
     def __init__(self, day: str, first_number: int) -> None:
-        self.rows: dict[UsageLabels, _Row] = {}
+        self.rows: dict[UsageKey, _Row] = {}
         self.parts: dict[int | None, list[Part]] = {}
         self.index: dict[int, list[IndexPart]] = {}
         self._day = day
@@ -133,7 +129,7 @@ class _Day:
         if not parts or parts[-1].size + size > MAX_DOCUMENT_BYTES:
             parts.append(Part(self._day, shard, self._first_number + len(parts)))
         part = parts[-1]
-        part.rows.append((row.key, row.numbers))
+        part.rows.append((row.key, row.sums))
         part.size += size
         return part
 
@@ -191,13 +187,11 @@ class UsageBook:
         self._next_numbers: dict[str, int] = {}
         """By dropped day, so that new parts replace no stored ones if the clock is set back."""
 
-    def add(self, day: str, labels: UsageLabels, numbers: Sequence[int]) -> None:
-        """Add numbers, in the order of `UsageSums`, to a row of a day."""
+    def add(self, day: str, key: UsageKey, sums: UsageSums) -> None:
+        """Add to a row of a day."""
         rows = self._days.get(day) or self._start_day(day)
-        row = rows.rows.get(labels) or rows.row(UsageKey(*labels))
-        denied = max(row.numbers[-1], numbers[-1])
-        row.numbers[:] = map(add, row.numbers, numbers, strict=True)
-        row.numbers[-1] = denied
+        row = rows.rows.get(key) or rows.row(key)
+        row.sums.add(sums)
         if row.table is None:
             shard = shard_of(row.key.tenant)
             row.table = rows.place(row, shard)
@@ -205,7 +199,7 @@ class UsageBook:
                 self.changed.update(rows.add_to_index(row.key, shard))
         if not self._is_remote:
             self.changed.add(row.table)
-        is_spending = row.key.caller != ANONYMOUS or row.numbers[_UNITS]
+        is_spending = row.key.caller != ANONYMOUS or row.sums.units
         if row.document is None and (is_spending or self._is_remote):
             row.document = rows.place(row, None)
         if row.document is not None:

@@ -1,17 +1,23 @@
-"""The rows of usage, and the two formats in which they are stored.
+"""The two formats in which rows of usage are stored.
 
 A *document* lists rows as JSON. Budgets follow these documents, remote gateways submit them, and
 they hold all usage that 0.1.0 recorded. A *table* is compressed and arranged by column, so that a
 report can sum a month of every app quickly.
+
+The entries of a document's `rows` and `traffic` are positional, and earlier releases reject longer
+ones. All other numbers are in its `columns`, by name, as in a table. A reader skips the columns
+that it does not know, so gateways of two releases can share the bucket.
 """
 
 import json
 import zlib
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Any, Final, NamedTuple, Self
+from operator import attrgetter
+from typing import Any, Final, Self
 
 from smartgw.routing.access_config import budget_group_name
+from smartgw.telemetry.usage_row import NUMBERS, MeteredUsage, UsageKey, UsageSums
 from smartgw_hosts.protocol.strict_json import parse_object
 
 MAX_DAYS: Final = 31
@@ -20,8 +26,23 @@ MAX_DOCUMENT_BYTES: Final = 45_000
 """Maximum document size in bytes, so that its base64 form fits in a 64 KiB NATS message."""
 _MAX_NUMBER: Final = 1 << 80
 _MAX_NAME_LENGTH: Final = 1_024
-_ROW_NUMBERS: Final = 8
-"""The number of counters in each entry of `rows`. `denied` follows them unless it is 0."""
+_ROW_NUMBERS: Final = (
+    "calls",
+    "refusals",
+    "units",
+    "input",
+    "cached",
+    "output",
+    "estimated",
+    "cost",
+)
+"""The numbers in each entry of `rows`. `denied` follows them unless it is 0."""
+_NAMED_NUMBERS: Final = tuple(
+    name for name in NUMBERS if name not in (*_ROW_NUMBERS, "bytes_received", "bytes_sent")
+)
+_labels_in_rows: Final = attrgetter("app_id", "caller", "model", "tenant", "group")
+_numbers_in_rows: Final = attrgetter(*_ROW_NUMBERS)
+_summed_numbers: Final = attrgetter(*NUMBERS)
 _TABLE_VERSION: Final = 2
 
 
@@ -29,91 +50,51 @@ class UsageUnavailable(Exception):
     """The usage bucket is temporarily unreadable."""
 
 
-class UsageKey(NamedTuple):
-    """Identifies a row of a day.
-
-    Attributes:
-        tenant: the app's tenant when the call was made, so that a later owner of the app id does
-            not see the row. Empty if it is not known; then only the platform sees the row.
-        model: empty for requests without a model.
-        group: the name of the key's budget group when the call finished, or empty.
-        hostname: the app's name or wildcard that the client used. Empty if it was not recorded.
-    """
-
-    app_id: str
-    caller: str
-    model: str = ""
-    tenant: str = ""
-    group: str = ""
-    hostname: str = ""
-
-
-class UsageSums(NamedTuple):
-    """The totals of one row.
-
-    Attributes:
-        cached: the cached input tokens, which are included in `input`.
-        estimated: calls whose cost is an estimate because the host reported no usage.
-        cost: in 1/`COST_SCALE` of the currency unit.
-        bytes_received, bytes_sent: the body bytes from and to clients.
-        denied: the units of the largest call that a daily or monthly budget rejected. It is not a
-            sum, so reports omit it.
-    """
-
-    calls: int = 0
-    refusals: int = 0
-    units: int = 0
-    input: int = 0
-    cached: int = 0
-    output: int = 0
-    estimated: int = 0
-    cost: int = 0
-    bytes_received: int = 0
-    bytes_sent: int = 0
-    denied: int = 0
-
-
-NUMBERS: Final = tuple(name for name in UsageSums._fields if name != "denied")
-"""The fields that reports sum."""
-Row = tuple[UsageKey, Sequence[int]]
-"""A key, and numbers in the order of `UsageSums`."""
-
-
-def write_document(rows: Iterable[Row]) -> bytes:
-    """Encode rows as a document.
-
-    Hostnames and bytes are in a separate list, `traffic`, because 0.1.0 rejects longer rows.
-    """
+def write_document(rows: Sequence[MeteredUsage]) -> bytes:
+    """Encode rows as a document."""
     entries = []
     traffic = []
-    for key, numbers in rows:
-        sums = UsageSums(*numbers)
+    for key, sums in rows:
         denied = [sums.denied] if sums.denied else []
-        labels = (key.app_id, key.caller, key.model, key.tenant, key.group)
-        entries.append([*labels, *sums[:_ROW_NUMBERS], *denied])
+        entries.append([*_labels_in_rows(key), *_numbers_in_rows(sums), *denied])
         traffic.append([key.hostname, sums.bytes_received, sums.bytes_sent])
-    return _json({"v": 1, "rows": entries, "traffic": traffic})
+    document: dict[str, object] = {"v": 1, "rows": entries, "traffic": traffic}
+    columns = {name: [getattr(sums, name) for _, sums in rows] for name in _NAMED_NUMBERS}
+    if used := {name: cells for name, cells in columns.items() if any(cells)}:
+        document["columns"] = used
+    return _json(document)
 
 
-def read_document(document: bytes) -> Iterator[tuple[UsageKey, UsageSums]]:
+def read_document(document: bytes) -> Iterator[MeteredUsage]:
     """Yield the rows of a usage document. Raises ValueError if its format is unsupported."""
     data = parse_object(document)
     rows = data.get("rows")
     if data.get("v") != 1 or not isinstance(rows, list):
         raise ValueError("unsupported usage document version")
     traffic = data.get("traffic", [["", 0, 0]] * len(rows))
-    if not isinstance(traffic, list) or len(traffic) != len(rows):
+    columns = data.get("columns", {})
+    if not isinstance(columns, dict):
         raise ValueError("invalid row format")
-    for entries in zip(rows, traffic, strict=True):
+    names = [name for name in _NAMED_NUMBERS if name in columns]
+    lists = [rows, traffic, *(columns[name] for name in names)]
+    if not all(isinstance(cells, list) and len(cells) == len(rows) for cells in lists):
+        raise ValueError("invalid row format")
+    for entries in zip(*lists, strict=True):
         match entries:
             case (
                 [str(app_id), str(caller), str(model), str(tenant), str(group), *numbers],
                 [str(hostname), received, sent],
-            ) if len(numbers) in (_ROW_NUMBERS, _ROW_NUMBERS + 1):
-                numbers[_ROW_NUMBERS:_ROW_NUMBERS] = received, sent
+                *named,
+            ) if len(numbers) - len(_ROW_NUMBERS) in (0, 1):
                 # Builds between 0.1.0 and 0.2.0 stored the group's ID instead of its name.
                 key = UsageKey(app_id, caller, model, tenant, budget_group_name(group), hostname)
-                yield key, UsageSums(*map(int, numbers))
+                cells = {
+                    **dict(zip((*_ROW_NUMBERS, "denied"), numbers, strict=False)),
+                    **dict(zip(names, named, strict=True)),
+                    "bytes_received": received,
+                    "bytes_sent": sent,
+                }
+                yield key, UsageSums(**{name: int(cell) for name, cell in cells.items()})
             case _:
                 raise ValueError("invalid row format")
 
@@ -128,7 +109,7 @@ def filter_document(document: bytes, include: Callable[[UsageKey], bool]) -> byt
     except OverflowError, TypeError:
         raise ValueError("invalid row format") from None
     for key, sums in rows:
-        if not all(0 <= number < _MAX_NUMBER for number in sums):
+        if not all(0 <= number < _MAX_NUMBER for number in (*_summed_numbers(sums), sums.denied)):
             raise ValueError("a number is out of range")
         if max(map(len, key)) > _MAX_NAME_LENGTH:
             raise ValueError("a name is too long")
@@ -155,10 +136,11 @@ class UsageTable:
     columns: dict[str, Any]
 
     @classmethod
-    def of(cls, rows: Sequence[Row]) -> Self:
+    def of(cls, rows: Sequence[MeteredUsage]) -> Self:
         """Return the table of some rows."""
         labels = zip(UsageKey._fields, zip(*(key for key, _ in rows), strict=True), strict=False)
-        sums = zip(NUMBERS, zip(*(numbers for _, numbers in rows), strict=True), strict=False)
+        numbers = (_summed_numbers(sums) for _, sums in rows)
+        sums = zip(NUMBERS, zip(*numbers, strict=True), strict=False)
         columns: dict[str, Any] = {}
         for name, cells in (*labels, *sums):
             if cells.count(cells[0]) < len(cells):

@@ -28,7 +28,6 @@ from smartgw.features.credentials.remote.api import GATEWAY_PATH, remote_caller
 from smartgw.features.credentials.tokens.records import TokenRole, tokens_in
 from smartgw.features.usage.formats import (
     MAX_DAYS,
-    UsageKey,
     UsageUnavailable,
     filter_document,
     read_document,
@@ -41,6 +40,7 @@ from smartgw.features.usage.service import (
 )
 from smartgw.features.usage.spending import SpendingTracker
 from smartgw.proxy.auth.api_keys import ApiKey
+from smartgw.telemetry.usage_row import UsageKey
 
 DOCUMENTS_PER_TENANT: Final = 100
 DOCUMENTS_PER_GATEWAY: Final = 10

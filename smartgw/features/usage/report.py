@@ -6,8 +6,9 @@ from decimal import Decimal
 from typing import Final
 
 from smartgw.base import slices
-from smartgw.features.usage.formats import NUMBERS, UsageTable
+from smartgw.features.usage.formats import UsageTable
 from smartgw.routing.model_catalog import COST_SCALE
+from smartgw.telemetry.usage_row import NUMBERS
 
 DIMENSIONS: Final = {
     "day": "day",

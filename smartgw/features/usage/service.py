@@ -40,7 +40,7 @@ from smartgw.state.jetstream import Bucket, JetStreamError
 from smartgw.state.keyvalue import KeyValue, NatsRequester
 from smartgw.state.watcher import bucket_lost
 from smartgw.telemetry.problem import Finding
-from smartgw.telemetry.traffic_counts import MeteredUsage
+from smartgw.telemetry.usage_row import MeteredUsage
 from smartgw_hosts.nats_client.client import NatsClient, NatsUnavailable
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.tasks import BackgroundService, spawn
@@ -150,8 +150,8 @@ class UsageLedger(BackgroundService):
     def _sum_rows(self) -> Iterator[None]:
         while self._unsummed:
             for _ in range(min(len(self._unsummed), _ROWS_PER_SLICE)):
-                day, (labels, numbers) = self._unsummed.popleft()
-                self._book.add(day, labels, numbers)
+                day, (key, sums) = self._unsummed.popleft()
+                self._book.add(day, key, sums)
             yield
 
     def faults(self) -> Iterator[Finding]:

@@ -17,10 +17,11 @@ from pydantic import BaseModel
 
 from smartgw.base.table_quota import TableQuota
 from smartgw.features.usage.data.spending import Spender, Spent
-from smartgw.features.usage.formats import UsageKey, UsageUnavailable, read_document
+from smartgw.features.usage.formats import UsageUnavailable, read_document
 from smartgw.features.usage.service import UsageLedger, today
 from smartgw.proxy.limits.window import EPOCH, MAX_QUOTA_UNITS
 from smartgw.telemetry.traffic_counts import ANONYMOUS, OTHER, UNKNOWN
+from smartgw.telemetry.usage_row import UsageKey
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.tasks import BackgroundService
 

@@ -58,6 +58,7 @@ from smartgw.telemetry import readiness
 from smartgw.telemetry.labels import TokenFault
 from smartgw.telemetry.outcomes import RequestOutcome
 from smartgw.telemetry.readiness import Phase
+from smartgw.transport.exchange import CallCost
 from smartgw_hosts import keyfile
 from smartgw_hosts.joining.token import JoinToken
 from smartgw_hosts.ownership.clusters import parse as parse_clusters
@@ -551,7 +552,7 @@ def test_access_log_fields_are_documented() -> None:
         0,
         None,
         None,
-        (None, None, None, None, None, None, 0, 0),
+        CallCost(None),
         "",
         "",
         None,

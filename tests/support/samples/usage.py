@@ -4,27 +4,27 @@ from collections.abc import Iterable
 from datetime import date
 
 from smartgw.features.usage.book import UsageBook
-from smartgw.features.usage.formats import NUMBERS, UsageKey, UsageSums, UsageTable
+from smartgw.features.usage.formats import UsageTable
 from smartgw.features.usage.service import UsageLedger
-from smartgw.telemetry.traffic_counts import MeteredUsage
+from smartgw.telemetry.usage_row import NUMBERS, MeteredUsage, UsageKey, UsageSums
 
 DAY = "2027-01-31"
 
 
 def metered(key: UsageKey, **numbers: int) -> MeteredUsage:
     """Return a row as a worker reports it."""
-    return key, list(UsageSums(**numbers))
+    return key, UsageSums(**numbers)
 
 
 def book_of(rows: Iterable[MeteredUsage], *, is_remote: bool = False) -> UsageBook:
     book = UsageBook(is_remote=is_remote)
-    for labels, numbers in rows:
-        book.add(DAY, labels, numbers)
+    for key, sums in rows:
+        book.add(DAY, key, sums)
     return book
 
 
 def rows_of(book: UsageBook) -> dict[UsageKey, UsageSums]:
-    return {key: UsageSums(*numbers) for part in book.tables(DAY) for key, numbers in part.rows}
+    return {key: sums for part in book.tables(DAY) for key, sums in part.rows}
 
 
 def documents_of(book: UsageBook) -> list[bytes]:
@@ -43,7 +43,7 @@ async def read_day(
         for key, sums in zip(
             keys, map(UsageSums, *map(table.numbers, NUMBERS), strict=True), strict=True
         ):
-            rows[key] = UsageSums(*map(sum, zip(sums, rows.get(key, UsageSums()), strict=True)))
+            rows.setdefault(key, UsageSums()).add(sums)
 
     await ledger.read(day, put, tenants=tenants, name=name)
     return rows

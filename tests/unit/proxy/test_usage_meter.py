@@ -8,11 +8,11 @@ import pytest
 
 from smartgw.base.errors import ERROR_SPECS, Reason
 from smartgw.base.persistent_map import PersistentMap
-from smartgw.features.usage.formats import UsageKey, UsageSums
 from smartgw.proxy.usage_meter import configured_name
 from smartgw.routing.access_config import UnitBudgets
 from smartgw.routing.snapshot import Snapshot
 from smartgw.telemetry.traffic_counts import ANONYMOUS, OTHER, UNKNOWN
+from smartgw.telemetry.usage_row import UsageKey, UsageSums
 from smartgw.transport.exchange import Exchange
 from smartgw.transport.timeouts import DeadlineChecker
 from smartgw.transport.upgrade import UpgradeRelay
@@ -22,8 +22,7 @@ SHOP = UsageKey("shop", ANONYMOUS, tenant="acme", hostname="shop.apps.example")
 
 
 def take(gateway: InProcessProxy) -> dict[UsageKey, UsageSums]:
-    usage = gateway.proxy.usage.take(gateway.proxy.targets.snapshot)
-    return {UsageKey(*labels): UsageSums(*numbers) for labels, numbers in usage}
+    return dict(gateway.proxy.usage.take(gateway.proxy.targets.snapshot))
 
 
 def start(gateway: InProcessProxy, *headers: Any, **options: Any) -> Exchange:
@@ -113,7 +112,7 @@ async def test_the_gateways_error_page_is_not_billed(body: bool) -> None:
     down = start(gateway, headers, request="POST /", body=body)
     gateway.proxy.fail(down, Reason.NO_UPSTREAM)
     assert down.sent_bytes
-    assert take(gateway) == {SHOP: UsageSums(calls=1)}
+    assert take(gateway) == {SHOP: UsageSums(calls=1, failures=1)}
     own_error = start(gateway)
     own_error.begin_response(500)
     own_error.sent_bytes = 9
@@ -223,6 +222,6 @@ async def test_every_error_is_counted_as_the_manual_says(sender: str) -> None:
             expected = [UsageSums(refusals=1)]
         else:
             page = 0 if error.status >= 500 else exchange.sent_bytes
-            expected = [UsageSums(calls=1, bytes_sent=page)]
+            expected = [UsageSums(calls=1, bytes_sent=page, failures=int(error.status >= 500))]
         assert list(take(gateway).values()) == expected, reason
     assert bool(probes) == (sender == "a probe")

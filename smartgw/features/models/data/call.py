@@ -137,12 +137,20 @@ class MeteredCall(PricedCall):
     def cost(self, caller: str | None) -> CallCost:
         fallbacks = 0 if self.fallback is None else self.fallback.count
         if self.settled is None:
-            return caller, None, None, None, None, None, fallbacks, self.denied
+            return CallCost(caller, fallbacks=fallbacks, denied=self.denied)
         reserved = self.units if self.charge_started else None
         units, tokens = self.settled.units, self.settled.tokens
         if tokens is None:
-            return caller, reserved, units, None, None, None, fallbacks, self.denied
-        return caller, reserved, units, tokens.input, tokens.cached, tokens.output, fallbacks, 0
+            return CallCost(caller, reserved, units, fallbacks=fallbacks, denied=self.denied)
+        return CallCost(
+            caller,
+            reserved,
+            units,
+            input=tokens.input,
+            cached=tokens.cached,
+            output=tokens.output,
+            fallbacks=fallbacks,
+        )
 
     @property
     def min_units(self) -> int:

@@ -37,11 +37,12 @@ _CSV = "text/csv; charset=utf-8"
 _HEADINGS = {
     "app_id": "APP",
     "refusals": "REFUSED",
+    "failures": "FAILED",
     "bytes_received": "RECEIVED",
     "bytes_sent": "SENT",
     "budget_remaining": "LEFT",
 }
-_HIDDEN_IF_UNUSED = ("refusals", "units", "input", "output", "estimated", "cost")
+_HIDDEN_IF_UNUSED = ("refusals", "failures", "units", "input", "output", "estimated", "cost")
 
 
 def run(args: argparse.Namespace) -> int:
@@ -78,7 +79,7 @@ def _table(report: UsagePage, *, grouped: bool) -> Iterator[str]:
     """Format the report as a table, omitting columns that carry no information."""
     rows = [_with_caller_name(row) for row in report["usage"]]
     hidden = {name for name in _HIDDEN_IF_UNUSED if not _is_used(rows, name)}
-    hidden |= {"cached", "caller_name"}  # CSV and JSON have them
+    hidden |= {"cached", "cache_write", "caller_name"}  # CSV and JSON have them
     if all(row.get("budget_remaining") is None for row in rows):
         hidden.add("budget_remaining")
     if not grouped and all(row["caller"] == "(anonymous)" for row in rows):

@@ -7,6 +7,7 @@ import contextlib
 import json
 import zlib
 from collections.abc import AsyncIterator
+from dataclasses import astuple
 from datetime import timedelta
 from pathlib import Path
 from random import Random
@@ -19,8 +20,6 @@ from smartgw.features.usage.book import UsageBook
 from smartgw.features.usage.formats import (
     MAX_DAYS,
     MAX_DOCUMENT_BYTES,
-    UsageKey,
-    UsageSums,
     UsageTable,
     filter_document,
     read_document,
@@ -28,6 +27,7 @@ from smartgw.features.usage.formats import (
 from smartgw.features.usage.service import RemoteDocument, UsageLedger, today
 from smartgw.settings.gateway import Settings
 from smartgw.telemetry.traffic_counts import ANONYMOUS, OTHER
+from smartgw.telemetry.usage_row import NUMBERS, UsageKey, UsageSums
 from smartgw_hosts.nats_client.client import NatsClient
 from tests.support.processes.servers import Nats
 from tests.support.samples.usage import DAY, book_of, documents_of, metered, read_day, rows_of
@@ -35,7 +35,7 @@ from tests.support.state.state_stores import until
 
 KEY = UsageKey("chat", "key1", "llama", "acme", hostname="chat.a.example")
 SUMS = UsageSums(2, 1, 90, 60, 0, 30, 1, 700, bytes_received=11, bytes_sent=22)
-CALLS = [metered(KEY, **SUMS._asdict())]
+CALLS = [(KEY, SUMS)]
 
 
 def settings(gateway: str, **sections: object) -> Settings:
@@ -108,6 +108,8 @@ def test_documents_in_unknown_formats_are_rejected() -> None:
         {"v": 1, "rows": [["chat", "key1", 1]]},
         {"v": 1, "rows": [row], "traffic": []},
         {"v": 1, "rows": [row], "traffic": [[1, 2, 3]]},
+        {"v": 1, "rows": [row], "columns": []},
+        {"v": 1, "rows": [row], "columns": {"failures": [1, 2]}},
         {},
     ):
         with pytest.raises(ValueError, match=r"version|form"):
@@ -133,6 +135,30 @@ def test_the_stored_forms() -> None:
     columns = UsageTable.decode(table.encode()).columns
     assert (columns["caller"], columns["calls"]) == (["key1", ANONYMOUS], 2)
     assert "cached" not in columns
+
+
+def test_every_number_is_added_and_stored_under_its_name() -> None:
+    numbers = {name: 1 + index for index, name in enumerate(NUMBERS)}
+    book = book_of([metered(KEY, **numbers, denied=7), metered(KEY, **numbers, denied=5)])
+    doubled = {name: 2 * number for name, number in numbers.items()}
+    document, *_, table = (part.encode() for part in book.take_changed())
+    assert [*read_document(filter_document(document, bool))] == [metered(KEY, **doubled, denied=7)]
+    assert UsageTable.decode(table).columns.items() >= doubled.items()
+    # Earlier releases read these two lists by position, and reject longer entries.
+    assert json.loads(document) == {
+        "v": 1,
+        "rows": [["chat", "key1", "llama", "acme", "", 2, 4, 6, 8, 10, 12, 14, 16, 7]],
+        "traffic": [["chat.a.example", 18, 20]],
+        "columns": {"failures": [22], "cache_write": [24]},
+    }
+
+
+def test_the_columns_of_a_later_release_are_skipped() -> None:
+    row = ["chat", "key1", "", "", "", 1, *[0] * 7]
+    document = json.dumps({"v": 1, "rows": [row], "columns": {"later": 1, "failures": [1]}})
+    assert [*read_document(document.encode())] == [
+        metered(UsageKey("chat", "key1"), calls=1, failures=1)
+    ]
 
 
 def test_a_full_document_of_an_older_remote_gateway_is_accepted() -> None:
@@ -173,7 +199,9 @@ async def test_usage_is_summed_across_gateways() -> None:
         await first.stop()
         second.add(CALLS)
         for ledger, factor in ((first, 1), (second, 2)):
-            assert await read_day(ledger, today()) == {KEY: tuple(factor * n for n in SUMS)}
+            assert await read_day(ledger, today()) == {
+                KEY: UsageSums(*(factor * n for n in astuple(SUMS)))
+            }
 
 
 async def test_documents_of_older_and_remote_gateways_are_reported() -> None:

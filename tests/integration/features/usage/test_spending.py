@@ -7,12 +7,12 @@ import pytest
 from smartgw.features.usage import book as usage_book
 from smartgw.features.usage import service, spending
 from smartgw.features.usage.data.spending import Spender, Spent
-from smartgw.features.usage.formats import UsageKey
 from smartgw.features.usage.service import UsageLedger
 from smartgw.features.usage.spending import MonthSums, SpendingTracker
 from smartgw.proxy.limits.window import EPOCH
 from smartgw.settings.gateway import Settings
-from smartgw.telemetry.traffic_counts import ANONYMOUS, MeteredUsage
+from smartgw.telemetry.traffic_counts import ANONYMOUS
+from smartgw.telemetry.usage_row import MeteredUsage, UsageKey
 from smartgw_hosts.nats_client.client import NatsClient
 from tests.support.processes.servers import Nats
 from tests.support.samples.usage import book_of, documents_of, metered

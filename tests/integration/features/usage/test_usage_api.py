@@ -8,9 +8,10 @@ import pytest_asyncio
 
 from smartgw.features.usage import api
 from smartgw.features.usage.feature import UsageFeature
-from smartgw.features.usage.formats import UsageKey, UsageUnavailable
+from smartgw.features.usage.formats import UsageUnavailable
 from smartgw.features.usage.service import UsageLedger, today
 from smartgw.telemetry.traffic_counts import ANONYMOUS
+from smartgw.telemetry.usage_row import UsageKey
 from tests.support.api import issuer as issuing
 from tests.support.in_process.gateway import in_process_gateway
 from tests.support.samples.usage import metered

@@ -7,9 +7,10 @@ import pytest
 from smartgw.features.usage.balances import Balance
 from smartgw.features.usage.balances_api import audience_of
 from smartgw.features.usage.data.spending import Spender
-from smartgw.features.usage.formats import UsageKey, filter_document
+from smartgw.features.usage.formats import filter_document
 from smartgw.features.usage.spending import MonthSums
 from smartgw.state.config_state import ConfigState
+from smartgw.telemetry.usage_row import UsageKey
 from tests.support.samples.usage import book_of, documents_of, metered
 
 CALLER = Spender("acme", "chat", "alice")

@@ -3,11 +3,12 @@
 import pytest
 
 from smartgw.features.usage import book as usage_book
-from smartgw.features.usage.formats import UsageKey
 from smartgw.proxy.access_log import AccessLog
 from smartgw.proxy.log_line import RequestSampler, build_log_entry, count
 from smartgw.proxy.worker.channel import FrameDecoder, WorkerReport, encode
 from smartgw.telemetry.traffic_counts import ANONYMOUS, MAX_KEYS, OTHER, TrafficCounts
+from smartgw.telemetry.usage_row import UsageKey
+from smartgw.transport.exchange import CallCost
 from tests.support.in_process.proxy import InProcessProxy, bearer, key_id_of
 from tests.support.samples.access_log import entry
 from tests.support.samples.usage import book_of, metered, rows_of
@@ -53,7 +54,7 @@ async def test_callers_are_counted_when_a_flood_overflows_the_log() -> None:
             *local[:16],
             None,
             *local[17:21],
-            ("key", 9, 9, None, None, None, 0, 0),
+            CallCost("key", reserved=9, units=9),
             "quiet",
             *local[23:],
         )

@@ -21,7 +21,7 @@ from smartgw.features.models.data.operations import FORMATS, EventStyle
 from smartgw.features.models.data.output_counter import OutputCounter
 from smartgw.features.models.data.usage import UsageReader
 from smartgw.features.traffic.api.metrics import gen_ai_families
-from smartgw.features.usage.formats import UsageKey, UsageSums, UsageTable
+from smartgw.features.usage.formats import UsageTable
 from smartgw.features.usage.report import UsageReport, csv_line
 from smartgw.proxy.worker.channel import WorkerReport, encode
 from smartgw.routing.model_catalog import COST_SCALE
@@ -34,6 +34,7 @@ from smartgw.telemetry.model_counts import (
     labels_of,
 )
 from smartgw.telemetry.traffic_counts import MAX_KEYS, OTHER, TrafficCounts
+from smartgw.telemetry.usage_row import UsageKey, UsageSums
 from smartgw.transport.exchange import Exchange
 
 PRICES = {"llama": {"input": 2, "cached": 0.5, "output": 10}, "*": {"input": 1, "output": 1}}
