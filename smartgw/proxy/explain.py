@@ -8,7 +8,7 @@ to another process.
 
 import math
 import shlex
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 from functools import partial
 from http import HTTPStatus
 from ipaddress import ip_address
@@ -28,13 +28,8 @@ from smartgw.proxy.targets import new_plan
 from smartgw.proxy.write_fence import is_owned_write
 from smartgw.routing import cors
 from smartgw.routing.app_config import write_sticky
-from smartgw.routing.clusters.failover import (
-    AttemptOutcome,
-    AttemptTarget,
-    NextAction,
-    owner_elsewhere,
-)
-from smartgw.routing.clusters.placement import BEHIND_DETAIL, write_refusal
+from smartgw.routing.clusters.failover import AttemptOutcome, AttemptTarget, NextAction
+from smartgw.routing.clusters.placement import ANYWHERE, BEHIND_DETAIL, Place
 from smartgw.routing.rules.describe import match_text, target_text
 from smartgw.routing.rules.plugin_entry import PluginEntry
 from smartgw.routing.rules.routed import DeployedCall, Routed
@@ -46,12 +41,12 @@ from smartgw.transport.upstream.host_pool import HostPool
 from smartgw_hosts.http.heads import CHUNKED, HeadLimits, MessageRefused, parse_request
 from smartgw_hosts.protocol.addresses import AddressRefused
 from smartgw_hosts.protocol.challenge import Proof
-from smartgw_hosts.protocol.ids import ANY_CLUSTER
 
 MAX_ROUTES: Final = 20
 
 MAX_HOSTS: Final = 50
 """Maximum number of hosts in an explanation."""
+_JSON_SCALARS: Final = (int, float, str, type(None))
 _ONLY_DEDICATED: Final = "every healthy host of the app is dedicated to a model deployment or path"
 _TUNNELS_FULL: Final = "all tunnels are at their concurrent request limit"
 
@@ -387,15 +382,14 @@ class Explanation:
     def _describe_app(self, vhost: VirtualHost) -> None:
         config = vhost.config
         self._result["app_id"] = vhost.app_id
+        values = {field.name: getattr(config, field.name) for field in fields(config)}
+        # The API chooses which of these it reports.
         self._result["policy"] = {
+            **{name: each for name, each in values.items() if isinstance(each, _JSON_SCALARS)},
             "state": config.state.value,
             "origins": sorted(origin.decode() for origin in config.origins),
-            "cors_passthrough": config.cors_passthrough,
-            "limit": config.limit,
             "timeouts": {"response_headers": config.response_timeout, "idle": config.idle_timeout},
             "sticky": write_sticky(config.sticky),
-            "plain_http": config.plain_http,
-            "avoid_bad_hosts": config.avoid_bad_hosts,
         }
         if self._query.origin:
             allowed = cors.allows(config, self._query.origin.encode())
@@ -418,6 +412,7 @@ class Explanation:
 
     def _route(self, exchange: Exchange) -> None:
         assert exchange.vhost is not None
+        exchange.view = self._proxy.targets.view
         target: VirtualHost | Reason = exchange.vhost
         if exchange.routed is not None:
             target = self._upstream(exchange, exchange.routed, exchange.vhost)
@@ -426,24 +421,27 @@ class Explanation:
                 return
         if isinstance(target, Reason):
             self._recorder.refuse("upstream", target)
-        elif self._passes_write_fence(exchange, target):
-            self._plan(exchange, self._proxy.targets.for_call(exchange, target))
+            return
+        target = self._proxy.targets.for_call(exchange, target)
+        where = self._place(exchange, target)
+        if where.refusal is not None:
+            is_moving = where.refusal is Reason.APP_MOVING
+            self._recorder.refuse("move" if is_moving else "plan", where.refusal, where.detail)
+            return
+        if (moving_to := target.config.moving_to) is not None:
+            paused = f"writes are paused while {target.app_id} moves to {moving_to}"
+            self._recorder.step("move", f"{paused}, but this request is not affected")
+        self._plan(exchange, target, where)
 
-    def _passes_write_fence(self, exchange: Exchange, vhost: VirtualHost) -> bool:
-        """Report a move, or doubt about the owner. Return False if this request would wait."""
-        exchange.target = vhost
-        moving_to = vhost.config.moving_to
-        if moving_to is None:
-            doubt = self._proxy.targets.fence.doubt(exchange) if is_owned_write(exchange) else None
-            if doubt is not None:
-                self._recorder.refuse("move", doubt, f"writes wait, because {BEHIND_DETAIL}")
-            return doubt is None
-        detail = f"writes are paused while {vhost.app_id} moves to {moving_to}"
-        if is_owned_write(exchange):
-            self._recorder.refuse("move", Reason.APP_MOVING, detail)
-            return False
-        self._recorder.step("move", f"{detail}, but this request is not affected")
-        return True
+    def _place(self, exchange: Exchange, target: VirtualHost) -> Place:
+        """Return the proxy's own answer, unless its write fence would hold the request first."""
+        targets = self._proxy.targets
+        exchange.target = target
+        where = targets.place_of(exchange, target)
+        doubt = targets.fence.doubt(exchange) if is_owned_write(exchange) else None
+        if doubt is None or doubt is where.refusal:
+            return where
+        return Place(None, doubt, f"writes wait, because {BEHIND_DETAIL}")
 
     def _describe_route(self, routed: Routed) -> None:
         """Report the route and its plugins in execution order."""
@@ -488,7 +486,7 @@ class Explanation:
         )
         refusal = (lambda *_: None) if is_unknown else guards.refusal
         target = upstreams.next_upstream(exchange, routed, table, refusal)
-        while routed.fallbacks and isinstance(target, VirtualHost) and not self._has_hosts(target):
+        while routed.fallbacks and not isinstance(target, Reason) and self._skips(exchange, target):
             target = upstreams.next_upstream(exchange, routed, table, refusal)
         if self._result["route"] is not None:
             self._result["route"]["upstream"] = routed.upstream
@@ -501,19 +499,12 @@ class Explanation:
             self._recorder.step("upstream", routed.upstream + fallback_note)
         return target
 
-    def _has_hosts(self, target: VirtualHost) -> bool:
-        """Return whether an upstream has hosts in this cluster or is owned by another one."""
-        if self._sibling_attempts(target):
-            return True
-        if target.hosts or target.external:
-            return bool(target.hosts)
-        view = self._proxy.targets.view
-        return (
-            bool(view.peers)
-            and owner_elsewhere(view, target.app_id, target.config.owner) is not None
-        )
+    def _skips(self, exchange: Exchange, target: VirtualHost) -> bool:
+        """Return whether a request would look for an upstream's hosts here, and find none."""
+        where = self._place(exchange, target)
+        return not (where.peer or where.refusal or target.hosts or self._sibling_attempts(target))
 
-    def _plan(self, exchange: Exchange, vhost: VirtualHost) -> None:
+    def _plan(self, exchange: Exchange, vhost: VirtualHost, where: Place) -> None:
         """List the hosts and clusters that would be tried in turn if each one failed."""
         proxy, now = self._proxy, self._now
         view = proxy.targets.view
@@ -521,18 +512,10 @@ class Explanation:
         local = self._local_attempt(vhost)
         here = self._sibling_attempts(vhost) or ([local] if vhost.hosts else [])
         local = here[0] if here else local
-        local_only = not view.peers or vhost.external
-        owned = upstreams.is_owned(exchange)
-        pinned = vhost.config.owner if owned else None
-        refusal = write_refusal(view, vhost.app_id, vhost.config, None, only_here=False)
-        if refusal is not None and is_owned_write(exchange):
-            self._recorder.refuse("plan", *refusal)
-            return
-        owned = owned and pinned != ANY_CLUSTER
-        owner = owner_elsewhere(view, vhost.app_id, pinned) if owned and not local_only else None
+        owner = where.peer
         if exchange.deployed is not None:
             attempts += self._model_attempts(exchange.deployed)
-        elif local_only:
+        elif not view.peers or vhost.external:
             attempts += here
         else:
             plan = new_plan(exchange, vhost, view, proxy.chooser.failover.isolated_copy())
@@ -557,9 +540,8 @@ class Explanation:
                     self._describe_attempt(next_attempt.target, next_attempt.cluster, local)
                 )
                 outcome = AttemptOutcome.REFUSED
-        ownership = (
-            f"{owner or 'this cluster'} serves the app" if owned else "any cluster may serve it"
-        )
+        owned = f"{owner or 'this cluster'} serves the app"
+        ownership = "any cluster may serve it" if where is ANYWHERE else owned
         self._recorder.step("plan", ownership if view.peers else "single cluster")
         if not here and owner is None and self._expects_host(exchange, vhost):
             self._result["waits_for_host"] = True

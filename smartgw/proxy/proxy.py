@@ -178,6 +178,7 @@ class Proxy(ExchangeHandler):
     def set_clusters(self, view: ClusterView) -> None:
         """Route new requests with this list of clusters."""
         self.targets.view = view
+        self.chooser.failover.apply_view(view)
 
     def serve_api(self, vhost: VirtualHost | None) -> None:
         """Send requests for the gateway's own hostnames to `vhost`. None turns the API off."""

@@ -110,15 +110,17 @@ class AdmittedRequest:
 
     def _guard_refusal(self) -> CallerRefusal | None:
         """Apply the current guards of the app or the page that the request has been sent to."""
-        exchange, previous = self._exchange, self._exchange.target
-        if previous is None or exchange.routed is None:
-            return None
-        target = self._targets.table_of(exchange).app(previous.app_id)
-        if target is None:
-            return None
-        if previous.upstream is not None:
-            target = target.for_upstream(previous.upstream)
-        return self._targets.guards.refusal(exchange, target)
+        exchange = self._exchange
+        if exchange.routed is None:
+            return None  # without rules, it goes only to its own app, whose guards `check` applies
+        sent_to = exchange.target
+        if sent_to is None:
+            return None  # it is still in the filters, and meets these guards when it is routed
+        app = self._targets.table_of(exchange).app(sent_to.app_id)
+        if app is None:
+            return None  # a deleted app has no guards, and `check` ends its open responses
+        current = app if sent_to.upstream is None else app.for_upstream(sent_to.upstream)
+        return self._targets.guards.refusal(exchange, current)
 
     def _destination_refusal(self) -> CallerRefusal | None:
         """Refuse a stream or a waiting write if its route now leads to another app or URL."""

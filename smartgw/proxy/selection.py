@@ -19,7 +19,8 @@ from typing import Final, cast
 from smartgw.base.errors import Reason
 from smartgw.proxy import sticky
 from smartgw.proxy.load_balancer import pick, pick_for_session
-from smartgw.routing.clusters.failover import RetryPlan, owner_elsewhere
+from smartgw.routing.clusters.failover import RetryPlan
+from smartgw.routing.clusters.placement import ANYWHERE, place
 from smartgw.routing.clusters.view import ClusterView
 from smartgw.routing.snapshot import HostEntry, VirtualHost
 from smartgw.telemetry.labels import TokenKind
@@ -27,7 +28,6 @@ from smartgw.transport.exchange import SAFE_METHODS, ConnectionPool, Exchange
 from smartgw.transport.upstream.host_pool import HostPool
 from smartgw.transport.upstream.pools import Pools
 from smartgw_hosts.http.heads import RequestHead
-from smartgw_hosts.protocol.ids import ANY_CLUSTER
 
 _random: Final = random.random
 
@@ -228,18 +228,17 @@ class StickySelector(Selector):
         plan = exchange.plan
         assert target is not None
         # Find out whether this cluster serves the request in its own right or as a stand-in.
-        if forward_token is not None and forward_token.kind is TokenKind.SIBLING:
-            # A sibling's token does not say why the request is in this cluster.
-            assert exchange.view is not None
-            is_owner = owner_elsewhere(exchange.view, target.app_id, target.config.owner) is None
-        elif forward_token is not None:
-            # A peer sends an affinity token to the owner, and a failover token to a stand-in.
-            is_owner = (
-                forward_token.kind is TokenKind.AFFINITY or target.config.owner == ANY_CLUSTER
-            )
-        else:
+        if forward_token is None:
             # A request has a plan only once other clusters have been considered for it.
             is_owner = plan is None or plan.intended == cluster
+        elif forward_token.kind is TokenKind.AFFINITY:
+            is_owner = True  # a peer sends a failover token to a stand-in
+        else:
+            assert exchange.view is not None
+            where = place(exchange.view, target.app_id, target.config, is_write=False)
+            # A sibling's token does not say why the request is in this cluster.
+            is_sibling = forward_token.kind is TokenKind.SIBLING
+            is_owner = where.peer is None if is_sibling else where is ANYWHERE
         if exchange.pool is None:
             return  # a buffered error response from a host that the call no longer uses
         request = exchange.request

@@ -26,9 +26,9 @@ from smartgw.proxy.forwarded_charges import charge_line
 from smartgw.proxy.router import Router
 from smartgw.proxy.selection import Selector, StickySelector, TargetSource
 from smartgw.proxy.waiting import POLL_SECONDS, RestartWaiter
-from smartgw.proxy.write_fence import WriteFence, is_owned_write
-from smartgw.routing.clusters.failover import Failover, RetryPlan, owner_elsewhere
-from smartgw.routing.clusters.placement import is_behind, write_refusal
+from smartgw.proxy.write_fence import WriteFence, is_owned_write, may_write
+from smartgw.routing.clusters.failover import Failover, RetryPlan
+from smartgw.routing.clusters.placement import ANYWHERE, Place, is_behind, place
 from smartgw.routing.clusters.view import ClusterView, Mode
 from smartgw.routing.consumer import CallerRefusal
 from smartgw.routing.snapshot import BALANCED, Snapshot, VirtualHost
@@ -38,7 +38,6 @@ from smartgw.transport.headers import ONE_SPELLING
 from smartgw.transport.upstream.peer_pool import PeerPools
 from smartgw.transport.upstream.pools import Pools
 from smartgw_hosts.http.heads import RequestHead
-from smartgw_hosts.protocol.ids import ANY_CLUSTER
 
 _MAX_OWNER_POLLS: Final = 40
 """How many times a rejected write polls for its app's new owner."""
@@ -227,38 +226,39 @@ class Targets(TargetSource):
         if not routed_by_selector:
             self.send_to_owner(exchange, target, only_here=False)
 
-    def send_to_owner(self, exchange: Exchange, target: VirtualHost, *, only_here: bool) -> None:
-        """Check the app's ownership, and then start the request here, forward it or reject it.
+    def place_of(
+        self, exchange: Exchange, target: VirtualHost, *, only_here: bool = False
+    ) -> Place:
+        """Return where a request goes first. `target` must be the request's current one."""
+        if not upstreams.is_owned(exchange):
+            return ANYWHERE
+        assert exchange.view is not None
+        return place(
+            exchange.view,
+            target.app_id,
+            target.config,
+            is_write=may_write(exchange),
+            token=exchange.forward_token,
+            only_here=only_here,
+        )
 
-        Args:
-            only_here: no other cluster can serve the request.
-        """
-        view = exchange.view
-        token = exchange.forward_token
-        assert view is not None
-        owning_peer: str | None = None  # stays None if the request begins in this cluster
-        # Otherwise the directory names an owner that can take the app's writes.
-        may_refuse_writes = target.placement_line is not None or view.is_unknown
-        # A lone cluster owns every app that was not placed elsewhere. External URLs and catalog
-        # calls have no owner.
-        if (may_refuse_writes or view.peers) and upstreams.is_owned(exchange):
-            if may_refuse_writes and is_owned_write(exchange):
-                refusal = write_refusal(
-                    view, target.app_id, target.config, token, only_here=only_here
-                )
-                if refusal is not None:
-                    reason, detail = refusal
-                    if reason is Reason.OWNER_MISMATCH:
-                        self._counters.misdirected_writes += 1
-                    self._handler.fail(exchange, reason, detail)
-                    return
-            # A request that was forwarded to us has had its one hop between clusters.
-            may_forward = token is None and not only_here
-            if may_forward:
-                owning_peer = self.chooser.failover.owner(view, target.app_id, target.config.owner)
-        if owning_peer is None:
+    def send_to_owner(self, exchange: Exchange, target: VirtualHost, *, only_here: bool) -> None:
+        """Start a request here, forward it, hold it or reject it, as `place` decides."""
+        where = self.place_of(exchange, target, only_here=only_here)
+        if where.peer is not None:
+            self._forward(exchange, target, where.peer)
+        elif where.refusal is None:
             self.router.dispatch(exchange)
-            return
+        elif where.refusal is Reason.APP_MOVING:
+            self._hold(exchange)
+        else:
+            if where.refusal is Reason.OWNER_MISMATCH:
+                self._counters.misdirected_writes += 1
+            self._handler.fail(exchange, where.refusal, where.detail)
+
+    def _forward(self, exchange: Exchange, target: VirtualHost, owner: str) -> None:
+        view = exchange.view
+        assert view is not None
         plan = new_plan(exchange, target, view, self.chooser.failover)
         exchange.track_attempts().plan = plan
         # If the owner fails, the plan falls back to this cluster only if it has hosts for the app.
@@ -266,7 +266,7 @@ class Targets(TargetSource):
             self.peers is not None and bool(self.peers.siblings.serving(target.app_id))
         )
         first_attempt = plan.to_owner(
-            owning_peer, exchange.response_deadline, exchange.started, local=has_local_hosts
+            owner, exchange.response_deadline, exchange.started, local=has_local_hosts
         )
         self.router.forward(exchange, first_attempt)
 
@@ -301,8 +301,8 @@ class Targets(TargetSource):
         view_is_unchanged = view is self.view
         if view is None or view_is_unchanged or target is None or not is_owned_write(exchange):
             return False
-        old_peer = owner_elsewhere(view, target.app_id, target.config.owner)
-        new_peer = owner_elsewhere(self.view, target.app_id, target.config.owner)
+        old_peer = place(view, target.app_id, target.config, is_write=False).peer
+        new_peer = place(self.view, target.app_id, target.config, is_write=False).peer
         return new_peer is not None and new_peer != old_peer
 
     def follow_owner(self, exchange: Exchange) -> None:
@@ -469,12 +469,10 @@ def new_plan(
     several candidate destinations, and another one covers those peers.
     """
     deployed = exchange.deployed
-    # An app opts out of having an owner with `ANY_CLUSTER`. A catalog call ignores that setting,
-    # because the catalog decides where it may go.
-    any_cluster_may_serve = deployed is None and target.config.owner == ANY_CLUSTER
     can_have_owner = upstreams.is_owned(exchange)  # false for external URLs and catalog calls
-    owned = can_have_owner and not any_cluster_may_serve
-    needs_owner = owned and is_owned_write(exchange)
+    where = place(view, target.app_id, target.config, is_write=False)
+    owned = can_have_owner and where is not ANYWHERE
+    needs_owner = owned and may_write(exchange)
     return RetryPlan(
         failover,
         view,
@@ -482,5 +480,5 @@ def new_plan(
         read=exchange.request.method in SAFE_METHODS and not needs_owner,
         owned=owned,
         skipped=() if deployed is None else deployed.skipped,
-        seeks_hosts=any_cluster_may_serve and not target.hosts,
+        seeks_hosts=can_have_owner and not owned and not target.hosts,
     )

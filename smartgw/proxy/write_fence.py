@@ -23,10 +23,14 @@ _SENDER_SECONDS: Final = 1.0
 """The extra time in which a forwarded write's sender can end it, so that it is counted once."""
 
 
-def is_owned_write(exchange: Exchange) -> bool:
+def may_write(exchange: Exchange) -> bool:
     """Return whether a request can change its app's data. A WebSocket can carry writes too."""
-    unsafe = exchange.request.method not in SAFE_METHODS or exchange.upgrade is not None
-    return unsafe and upstreams.is_owned(exchange)
+    return exchange.request.method not in SAFE_METHODS or exchange.upgrade is not None
+
+
+def is_owned_write(exchange: Exchange) -> bool:
+    """Return whether a request is a write to an app that can have an owner."""
+    return may_write(exchange) and upstreams.is_owned(exchange)
 
 
 @dataclass(slots=True)

@@ -30,6 +30,7 @@ AREAS = {
             "unit/features/apps/test_writable_fields.py",
             "unit/proxy/test_write_fence.py",
             "unit/routing/clusters/test_clusters.py",
+            "unit/routing/clusters/test_placement.py",
         ),
     ),
     "failover": Area(

@@ -139,6 +139,7 @@ MODULES = (
     "smartgw.routing.clusters.retries",
     "smartgw.routing.cors",
     "smartgw.routing.clusters.failover",
+    "smartgw.routing.clusters.placement",
     "smartgw.routing.clusters.forward_tokens",
     "smartgw.base.client_ip",
     "smartgw.base.hostnames",

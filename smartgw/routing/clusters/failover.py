@@ -125,20 +125,6 @@ class Attempt:
         self.cluster = cluster
 
 
-def owner_elsewhere(view: ClusterView, app_id: str, pinned: str | None = None) -> str | None:
-    """Return the peer that owns the app, or None to begin in this cluster.
-
-    `pinned` is the `owner` of the app's record, which applies even if affinity is off.
-    """
-    if pinned is not None:
-        return pinned if pinned in view.peers else None
-    clusters = view.clusters
-    if clusters is None or not clusters.affinity:
-        return None
-    owner = clusters.owner(app_id)
-    return None if owner == view.own_id else owner
-
-
 class Breaker:
     """The circuit breaker of one peer.
 
@@ -290,13 +276,12 @@ class RetryBudget:
 
 
 class Failover:
-    """Shared failover state: peer breakers, and each app's retry budget, owner and peer order."""
+    """Shared failover state: peer breakers, and each app's retry budget and peer order."""
 
     def __init__(self) -> None:
         self._budgets: dict[str, RetryBudget] = {}
         self._breakers: dict[str, Breaker] = {}
         self._orders: dict[str, tuple[str, ...]] = {}
-        self._owners: dict[str, str] = {}
         self._ordered: ClusterView | None = None
 
     def budget(self, app_id: str) -> RetryBudget:
@@ -325,24 +310,12 @@ class Failover:
         """Return the peers with an open circuit breaker, sorted."""
         return tuple(sorted(name for name, breaker in self._breakers.items() if breaker.is_open))
 
-    def _apply_view(self, view: ClusterView) -> None:
+    def apply_view(self, view: ClusterView) -> None:
+        """Forget the peer orders of any other view, and the breakers of unlisted clusters."""
         if view is not self._ordered:
             self._ordered = view
             self._orders.clear()
-            self._owners.clear()
             self._breakers = {n: each for n, each in self._breakers.items() if n in view.peers}
-
-    def owner(self, view: ClusterView, app_id: str, pinned: str | None = None) -> str | None:
-        """Return the cached result of `owner_elsewhere`."""
-        if pinned is not None:
-            return owner_elsewhere(view, app_id, pinned)
-        self._apply_view(view)
-        owner = self._owners.get(app_id)
-        if owner is None:
-            if len(self._owners) >= _MAX_CACHED_APPS:
-                self._owners.clear()
-            owner = self._owners[app_id] = owner_elsewhere(view, app_id) or ""
-        return owner or None
 
     def order(self, view: ClusterView, app_id: str) -> tuple[str, ...]:
         """Return the peers in the order in which an app's requests try them.
@@ -351,7 +324,7 @@ class Failover:
         across the remaining peers. Adding or removing a cluster does not reorder the others.
         Draining clusters come last.
         """
-        self._apply_view(view)
+        self.apply_view(view)
         order = self._orders.get(app_id)
         if order is None:
             app = app_id.encode()

@@ -1,4 +1,7 @@
-"""Decides whether a gateway may accept a write to an app that another cluster could own."""
+"""Decides which cluster gets a request.
+
+The proxy acts on the answer of `place`, `explain` prints it, and an app's status asks for it.
+"""
 
 import re
 from typing import Final, NamedTuple
@@ -17,6 +20,27 @@ DRAIN_SECONDS: Final = 5.0
 MOVE_SECONDS: Final = 2 * DRAIN_SECONDS
 """The time allowed for a move itself: its drain, and the confirmations of both of its steps."""
 _GUARD_REFUSAL: Final = re.compile(rb"; (?:epoch=([0-9]{1,10})|directory=[0-9a-f]+)\Z")
+
+
+class Place:
+    """Where a request goes first. Not a dataclass, because each forwarded request creates one.
+
+    Attributes:
+        peer: The other cluster that owns the app, or None if the request begins in this one.
+        refusal: Why a write goes nowhere. With `APP_MOVING`, it waits for the move to end.
+    """
+
+    def __init__(
+        self, peer: str | None = None, refusal: Reason | None = None, detail: str = ""
+    ) -> None:
+        self.peer: Final = peer
+        self.refusal: Final = refusal
+        self.detail: Final = detail
+
+
+HERE: Final = Place()
+ANYWHERE: Final = Place()
+"""The request has no owner. It begins in this cluster, and any other one may serve it too."""
 
 
 class DrainedApp(NamedTuple):
@@ -70,35 +94,60 @@ def _has_missed_move(token: ForwardToken, config: AppConfig) -> bool:
     return missed_steps >= (STEPS_PER_MOVE if is_pinned else 1)
 
 
-def write_refusal(
+def place(
     view: ClusterView,
     app_id: str,
     config: AppConfig,
-    token: ForwardToken | None,
     *,
-    only_here: bool,
-) -> tuple[Reason, str] | None:
-    """Return the error and its detail if a write cannot reach the app's owner, or None.
+    is_write: bool,
+    token: ForwardToken | None = None,
+    only_here: bool = False,
+) -> Place:
+    """Return where a request for an app's hosts goes first.
 
     Args:
-        token: the token of a forwarded write, which must not be forwarded again.
-        only_here: no other cluster can serve the write.
+        token: the token of a forwarded request, which has had its one hop between clusters.
+        only_here: no other cluster can serve the request.
     """
+    if is_write and (refused := _refused(view, app_id, config, token, only_here)) is not None:
+        return refused
+    owner = config.owner  # a pin applies even if affinity is off
+    if owner == ANY_CLUSTER:
+        return ANYWHERE
+    if not view.peers or token is not None or only_here:
+        return HERE
+    if owner is None and view.affinity:
+        owner = view.owner(app_id)
+    return Place(owner) if owner is not None and owner in view.peers else HERE
+
+
+def _refused(
+    view: ClusterView, app_id: str, config: AppConfig, token: ForwardToken | None, only_here: bool
+) -> Place | None:
+    """Return why a write cannot reach the app's owner, or None if it can."""
     owner = None if config.owner == ANY_CLUSTER else config.owner
     is_unpinned_after_move = config.owner is None and config.owner_epoch > 0
     if only_here and is_unpinned_after_move and view.affinity:
         owner = view.owner(app_id)
-    if (only_here or token is not None) and owner not in (None, view.own_id):
-        return Reason.OWNER_MISMATCH, f"cluster {owner} owns the app"
-    if token is not None and _has_missed_move(token, config):
-        return Reason.OWNER_MISMATCH, "the forwarding gateway has not applied the app's latest move"
-    if not only_here and owner is not None and not view.lists(owner):
-        return Reason.OWNER_UNLISTED, f"the app is pinned to cluster {owner}"
-    if is_unpinned_after_move and view.is_unknown:
-        # Even the last known list may predate the move, and name the former owner.
-        return Reason.OWNER_UNLISTED, "the app has moved, and the directory is unavailable"
     # The sender of a forwarded write has chosen this cluster by a current list.
     is_routed_here = token is not None or only_here
-    if config.owner is None and not is_routed_here and view.may_belong_elsewhere(app_id):
-        return Reason.OWNER_UNLISTED, "the directory is unavailable, so the owner is unknown"
-    return None
+    if is_routed_here and owner is not None and owner != view.own_id:
+        return Place(None, Reason.OWNER_MISMATCH, f"cluster {owner} owns the app")
+    if token is not None and _has_missed_move(token, config):
+        detail = "the forwarding gateway has not applied the app's latest move"
+        return Place(None, Reason.OWNER_MISMATCH, detail)
+    if config.moving_to is not None:
+        detail = f"writes are paused while {app_id} moves to {config.moving_to}"
+        return Place(None, Reason.APP_MOVING, detail)
+    if not only_here and owner is not None and not view.lists(owner):
+        detail = f"the app is pinned to cluster {owner}"
+    elif config.owner is not None or not view.is_unknown:
+        return None
+    elif is_unpinned_after_move:
+        # Even the last known list may predate the move, and name the former owner.
+        detail = "the app has moved, and the directory is unavailable"
+    elif not is_routed_here and view.may_belong_elsewhere(app_id):
+        detail = "the directory is unavailable, so the owner is unknown"
+    else:
+        return None
+    return Place(None, Reason.OWNER_UNLISTED, detail)

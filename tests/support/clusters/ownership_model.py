@@ -16,6 +16,7 @@ from functools import cache
 from itertools import count, permutations
 from typing import Final, NamedTuple
 
+from smartgw.base.errors import Reason
 from smartgw.features.apps.deleted import marker_for
 from smartgw.features.apps.records import App
 from smartgw.features.gateways.takeover import TakeoverPlan
@@ -25,7 +26,7 @@ from smartgw.routing.clusters.placement import (
     STEPS_PER_MOVE,
     is_behind,
     is_pinned_in_place,
-    write_refusal,
+    place,
 )
 from smartgw.routing.clusters.view import ClusterView, Mode
 from smartgw.telemetry.labels import TokenKind
@@ -267,7 +268,8 @@ def _delivers(model: Model, record: Record, reported_epoch: int, sender: Record 
         DirectoryCluster(name, (), (), ClusterState.ACTIVE, False) for name in record.directory
     )
     view = ClusterView(Mode.FRESH, model.cluster, ClusterList(tuple(clusters)))
-    return write_refusal(view, APP, record.config, token, only_here=False) is None
+    refusal = place(view, APP, record.config, is_write=True, token=token).refusal
+    return refusal in (None, Reason.APP_MOVING)  # the model has its own safeguard for the pause
 
 
 def _token(owner_epoch: int | None) -> ForwardToken:

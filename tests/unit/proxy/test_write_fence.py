@@ -12,7 +12,7 @@ from smartgw.base.errors import Reason
 from smartgw.proxy.waiting import POLL_SECONDS
 from smartgw.proxy.write_fence import WriteFence
 from smartgw.routing.app_config import AppConfig
-from smartgw.routing.clusters.placement import DrainedApp, is_pinned_in_place, write_refusal
+from smartgw.routing.clusters.placement import DrainedApp, is_pinned_in_place
 from smartgw.routing.clusters.recent_moves import MissedMoves, app_digest
 from smartgw.routing.clusters.view import ClusterView, Mode
 from smartgw_hosts.ownership.clusters import ClusterList
@@ -408,26 +408,3 @@ def test_no_step_of_a_move_is_mistaken_for_a_pin(
     before: AppConfig, after: AppConfig, expected: bool
 ) -> None:
     assert is_pinned_in_place(before, after) is expected
-
-
-@pytest.mark.parametrize(
-    ("config", "is_forwarded", "only_here", "expected"),
-    [
-        # The app hashes to c2. Only after a move can this cluster have stale data.
-        (AppConfig(), False, True, None),
-        (AppConfig(owner_epoch=1), False, True, Reason.OWNER_MISMATCH),
-        (AppConfig(owner_epoch=2), False, False, None),
-        (AppConfig(owner="c1", owner_epoch=2), False, True, None),
-        (AppConfig(owner="any"), False, True, None),
-        (AppConfig(owner="gone"), False, False, Reason.OWNER_UNLISTED),
-        # The sender is one step behind, and that step is not a pin.
-        (AppConfig(owner_epoch=1), True, False, Reason.OWNER_MISMATCH),
-        (AppConfig(owner="c1", owner_epoch=1, moving_to="c2"), True, False, Reason.OWNER_MISMATCH),
-    ],
-)
-def test_a_write_that_cannot_reach_the_owner_is_refused(
-    config: AppConfig, is_forwarded: bool, only_here: bool, expected: Reason | None
-) -> None:
-    token = Script(FORWARDED).exchange.forward_token if is_forwarded else None
-    refusal = write_refusal(view_owned_by("c2"), "shop", config, token, only_here=only_here)
-    assert (refusal and refusal[0]) == expected

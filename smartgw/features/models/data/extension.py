@@ -7,7 +7,7 @@ from typing import Final
 from smartgw.base.errors import Reason
 from smartgw.base.wording import pluralize
 from smartgw.features.models.data.call import MeteredCall
-from smartgw.features.models.data.filter import CallMeter
+from smartgw.features.models.data.filter import CallMeter, check_target
 from smartgw.features.models.data.model_router import ModelRouter
 from smartgw.features.models.data.models import Catalogs
 from smartgw.features.models.data.response_ids import ResponseKeys
@@ -23,6 +23,7 @@ from smartgw.routing.wellknown import BUDGETS_PATH
 from smartgw.settings.gateway import Settings
 from smartgw.settings.keys import key_files, load_gateway_identity
 from smartgw.transport.exchange import Exchange
+from smartgw.transport.exchange_handler import FilterAction
 from smartgw_hosts import keyfile
 
 _PURPOSE: Final = b"smartgw-resp-key"
@@ -63,7 +64,15 @@ class Metering(Extension):
             recorder.step("response", "the gateway responds with the caller's remaining budgets")
             recorder.result.update(status=200, outcome="answered")
             return False
-        call = self.calls.classify(exchange)
+        assert exchange.vhost is not None
+        access = exchange.vhost.config.access
+        catalog = None if access is None else access.catalog
+        answer = None if catalog is None else self._catalogs.answer(exchange, catalog)
+        if isinstance(answer, FilterAction):
+            recorder.step("response", "the gateway answers from the app's catalog")
+            recorder.result.update(status=200, outcome="answered")
+            return False
+        call = answer or self.calls.classify(exchange)
         if isinstance(call, Reason):
             recorder.refuse("price", call, exchange.detail)
             return False
@@ -72,13 +81,16 @@ class Metering(Extension):
         if not explain_body_limit(recorder, exchange, call.terms.max_body):
             return False
         if call.terms.llm is not None:
+            exchange.call = call
+            if (refusal := check_target(exchange, call)) is not None:
+                recorder.refuse("price", refusal, exchange.detail)
+                return False
             recorder.depend("price", "the call's model and parameters")
         units = None if call.format is not None else call.units
         recorder.result["cost"] = {"units": units, "budgets": None}
         price = "what it uses, by tokens" if units is None else pluralize(units, "unit")
         recorder.step("price", f"it costs {price}")
         recorder.deferred.append(partial(self._explain_budgets, recorder, exchange, call))
-        catalog = call.terms.catalog
         if catalog is None:
             return True
         model = catalog.default or next(iter(catalog.models), "")

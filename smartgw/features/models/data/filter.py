@@ -176,10 +176,8 @@ class CallMeter(CallHandler):
             return None
         if exchange.forward_token is None:
             remove_caller_account(exchange)
-            if (reason := _restrict_model_list(exchange, call)) is not None:
-                return reason
-        if _query_has_model(request.target) or _query_has_model(_rewritten_target(exchange) or b""):
-            return invalid_body(exchange, BadCall("`model` must be in the body, not in the query"))
+        if (reason := check_target(exchange, call)) is not None:
+            return reason
         stored = stored_call_of(call, request.method, request.target)
         if stored is None and (target := _rewritten_target(exchange)) is not None:
             stored = stored_call_of(call, request.method, target)
@@ -708,6 +706,16 @@ def _is_show(request: RequestHead, call: MeteredCall) -> bool:
 
 def _offers(catalog: ModelCatalog | None, consumer: Consumer | None, model: str) -> bool:
     return may_use_model(consumer, model) if catalog is None else model in catalog.models
+
+
+def check_target(exchange: Exchange, call: MeteredCall) -> Reason | None:
+    """Apply the checks of an `llm` app that need no body. They charge and count nothing."""
+    if exchange.forward_token is None and (reason := _restrict_model_list(exchange, call)):
+        return reason
+    target = exchange.request.target
+    if _query_has_model(target) or _query_has_model(_rewritten_target(exchange) or b""):
+        return invalid_body(exchange, BadCall("`model` must be in the body, not in the query"))
+    return None
 
 
 def _restrict_model_list(exchange: Exchange, call: MeteredCall) -> Reason | None:

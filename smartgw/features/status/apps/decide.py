@@ -1,7 +1,7 @@
 """Decides an app's status from the outcomes of its requests, and from where they could go now.
 
-`serving_status` follows the rules that `proxy/targets.py` routes by. `with_outcomes` has the last
-word, and needs to know no cause.
+`serving_status` asks `place` where a write would go, as the proxy does. `with_outcomes` has the
+last word, and needs to know no cause.
 
 Tenants read these texts, so they name no hosts, addresses or apps of other tenants.
 """
@@ -27,8 +27,7 @@ from smartgw.features.apps.queries import (
 from smartgw.features.apps.records import App
 from smartgw.features.status.apps.routes import Hosts, RouteOrModel, Target, Url
 from smartgw.routing.app_config import AppState
-from smartgw.routing.clusters.failover import owner_elsewhere
-from smartgw.routing.clusters.placement import write_refusal
+from smartgw.routing.clusters.placement import ANYWHERE, place
 from smartgw.routing.clusters.view import ClusterView
 from smartgw.routing.rules.document import StatusUpstream
 from smartgw.state.config_state import ConfigState
@@ -270,9 +269,10 @@ def _all_destinations(
 def standbys(app: App, facts: Facts) -> list[str]:
     """Return the clusters that would serve an app's reads if the owner's hosts were unhealthy."""
     view = facts.view
-    if not view.failover or app.owner == ANY_CLUSTER:
+    read = place(view, app.app_id, app.routing_config, is_write=False)
+    if not view.failover or read is ANYWHERE:
         return []
-    owner = owner_elsewhere(view, app.app_id, app.owner) or view.own_id
+    owner = read.peer or view.own_id
     groups = facts.groups(app.app_id, app.effective_tenant)
     healthy = {cluster for cluster, group in groups if group.condition == HEALTHY}
     return sorted(filter(view.lists, healthy - {owner, *facts.unreachable}))
@@ -437,23 +437,23 @@ def _hosts(app: App, target: Hosts, facts: Facts, *, is_deployed: bool) -> Statu
     serving = {name for name, found in conditions.items() if HEALTHY in found}
     serving.difference_update(facts.unreachable)
     is_model = is_deployed or bool(target.deployment)
-    if app.moving_to is not None and not is_model:
+    write = ANYWHERE if is_model else place(view, app.app_id, app.routing_config, is_write=True)
+    if write.refusal is Reason.APP_MOVING:
         finish = move_command(app.app_id, None if app.unpinning else app.moving_to)
         return fault("app_moving", app.app_id, cluster=app.moving_to, finish=finish)
     if serving and listed.isdisjoint(conditions) and app.owner in (None, ANY_CLUSTER, *serving):
         return _live(f"Only the gateways of cluster {min(serving)} serve the app.")
-    if is_model or app.owner == ANY_CLUSTER:
+    if write is ANYWHERE:
         clusters = listed if view.failover or not is_model else {view.own_id}
         status = _in_clusters(app, clusters.difference(facts.unreachable), conditions, facts)
         lost = clusters.intersection(facts.unreachable, conditions)
         return replace(status, lost_cluster=min(lost)) if lost and not status.live else status
-    # Without affinity, the cluster that receives a write serves it.
-    owner = owner_elsewhere(view, app.app_id, app.owner) or view.own_id
+    owner = write.peer or view.own_id
     candidates = sorted(filter(view.lists, serving))
-    if app.owner is not None and not view.lists(app.owner):
+    if write.refusal is not None and app.owner is not None:
         move = _move(app, candidates, view, preferred=None)
         status = fault("owner_unlisted", app.app_id, cluster=app.owner, move=move)
-    elif view.own_id in serving and _lacks_owner(app, view):
+    elif write.refusal is not None and view.own_id in serving:
         return replace(
             fault("owner_unlisted", app.app_id, LiveState.READ_ONLY, cluster="", move=""),
             message=f'Writes to "{app.app_id}" fail, because its owner is unknown.',
@@ -479,13 +479,6 @@ def _hosts(app: App, target: Hosts, facts: Facts, *, is_deployed: bool) -> Statu
             standbys=tuple(others),
         )
     return status
-
-
-def _lacks_owner(app: App, view: ClusterView) -> bool:
-    """Return whether the app's writes are refused until the directory is available."""
-    if not view.is_unknown:
-        return False
-    return write_refusal(view, app.app_id, app.routing_config, None, only_here=False) is not None
 
 
 def _owner_unreachable(app: App, owner: str, candidates: Sequence[str], facts: Facts) -> Status:

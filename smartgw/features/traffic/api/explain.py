@@ -480,7 +480,7 @@ class ExplainApi(Endpoints, tag="gateway"):
             claimed = self._domains.explain(name.decode(), lambda _: True)
             deleted = self._deleted(name.decode(), lambda _: True)
             explanation = {**explanation, "steps": [*explanation["steps"], *claimed, *deleted]}
-        app_id = explanation["app_id"]
+        app_id, policy = explanation["app_id"], explanation["policy"]
         local = any(attempt["role"] == "local" for attempt in explanation["attempts"])
         unrouted = [] if app_id is None or local else await self._unrouted(app_id)
         durable = self._gateway.store
@@ -493,6 +493,7 @@ class ExplainApi(Endpoints, tag="gateway"):
             "gateway": self._gateway.settings.gateway,
             "cluster": self._gateway.settings.cluster,
             **explanation,
+            "policy": policy and {name: policy[name] for name in RoutingSettings.model_fields},
             "registered": registered,
             "owner": owner,
             "unrouted": unrouted,

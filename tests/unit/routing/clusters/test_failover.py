@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from smartgw.routing.app_config import DEFAULT_CONFIG
 from smartgw.routing.clusters.failover import (
     OWNERLESS_WRITE,
     READ,
@@ -20,8 +21,8 @@ from smartgw.routing.clusters.failover import (
     NextAction,
     RetryBudget,
     RetryPlan,
-    owner_elsewhere,
 )
+from smartgw.routing.clusters.placement import place
 from smartgw.routing.clusters.view import ClusterView, Mode
 from smartgw_hosts.ownership.clusters import (
     ClusterList,
@@ -88,7 +89,7 @@ class Run:
         now, until = self.started_at, self.started_at + TOTAL_TIMEOUT
         outcomes = iter(self.outcomes)
         plan = RetryPlan(self.failover, self.view, self.app, read=self.read)
-        owner = owner_elsewhere(self.view, self.app)
+        owner = place(self.view, self.app, DEFAULT_CONFIG, is_write=False).peer
         if owner is None:
             plan.after_local(until, attempted=self.local)
             attempt = plan.attempt
@@ -228,22 +229,6 @@ def test_every_outcome_has_its_meaning_everywhere() -> None:
     assert set(OWNERLESS_WRITE) == {AttemptTarget.LOCAL, AttemptTarget.PEER}
     for row in (*READ.values(), *WRITE.values(), *OWNERLESS_WRITE.values()):
         assert set(row) == set(AttemptOutcome)
-
-
-# ---- 4.2, 4.4: determining the owner ----
-
-
-def test_request_is_forwarded_to_the_listed_owner() -> None:
-    """Request is forwarded to the listed owner."""
-    assert owner_elsewhere(THREE_CLUSTERS, LOCAL_APP) is None
-    assert owner_elsewhere(THREE_CLUSTERS, REMOTE_APP) == "c2"
-
-
-def test_without_a_list_or_affinity_the_local_instance_serves() -> None:
-    """Requests are served locally if the owner is unknown or affinity is off."""
-    assert owner_elsewhere(ClusterView(Mode.UNKNOWN, "c1"), REMOTE_APP) is None
-    assert owner_elsewhere(ClusterView(Mode.UNKNOWN, "c1", ClusterList(())), REMOTE_APP) is None
-    assert owner_elsewhere(view_of("c1", "c2", "c3", affinity=False), REMOTE_APP) is None
 
 
 def test_first_failure_is_returned_without_failover() -> None:
@@ -592,7 +577,7 @@ def test_failover_invariants(runs: Sequence[Run]) -> None:
         run.failover = failover
         run.play()
         tried = run.tried
-        intended = owner_elsewhere(run.view, run.app) or "c1"
+        intended = place(run.view, run.app, DEFAULT_CONFIG, is_write=False).peer or "c1"
         assert len(tried) == len(set(tried))
         assert set(tried) <= {"c1", *run.view.peers}
         if not run.read:
@@ -607,14 +592,6 @@ def test_failover_invariants(runs: Sequence[Run]) -> None:
                 assert attempt.cluster == intended
         if run.next_action is NextAction.RETURN and run.attempts[-1].target is AttemptTarget.PEER:
             assert run.read
-
-
-def test_cached_owner_matches_the_requests_view() -> None:
-    """Requests using the old and new lists may interleave."""
-    failover, no_affinity = Failover(), view_of("c1", "c2", "c3", affinity=False)
-    views = (THREE_CLUSTERS, THREE_CLUSTERS, no_affinity, THREE_CLUSTERS)
-    assert [failover.owner(view, REMOTE_APP) for view in views] == ["c2", "c2", None, "c2"]
-    assert [failover.owner(THREE_CLUSTERS, LOCAL_APP) for _ in range(2)] == [None, None]
 
 
 # ---- exact limits ----
