@@ -1,7 +1,5 @@
 """`smartgw status`: shows current problems, then every cluster."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import sys

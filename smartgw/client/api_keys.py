@@ -1,7 +1,5 @@
 """How commands present API keys, and find one by its name, its ID or the full key."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from smartgw.client.resource import Resource

@@ -1,7 +1,5 @@
 """The API client that commands use to talk to running gateways."""
 
-from __future__ import annotations
-
 import argparse
 import http.client
 import json

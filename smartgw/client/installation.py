@@ -1,7 +1,5 @@
 """Queries the gateways of all clusters through a single gateway and formats the overview."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, cast

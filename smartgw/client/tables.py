@@ -1,7 +1,5 @@
 """Formats the problem lists and host tables that several commands print."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING

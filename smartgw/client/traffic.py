@@ -1,7 +1,5 @@
 """Shows an app's last minute of traffic by host, and its recent failures."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Final
 from urllib.parse import urlencode

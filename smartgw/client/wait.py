@@ -1,7 +1,5 @@
 """The `--wait` option of write commands, which shows where a change was applied."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Final, cast

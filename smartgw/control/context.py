@@ -1,7 +1,5 @@
 """The services that are available to a feature."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from smartgw.control.api.services import ApiServices

@@ -4,8 +4,6 @@
 level below its own, and sees features only through a protocol with the hooks that it calls.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Protocol
 

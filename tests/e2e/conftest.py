@@ -1,7 +1,5 @@
 """Fixtures shared by the end-to-end tests."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Commands that authorize and revoke hosts."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Iterable
 from typing import TYPE_CHECKING

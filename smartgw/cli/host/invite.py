@@ -1,7 +1,5 @@
 """`smartgw invite`: prints the command with which a gateway or a host joins."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections.abc import Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """What the API needs from the rest of the gateway."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, ClassVar, NamedTuple, Protocol
 
 from smartgw.control.health.problems import CORE_PROBLEMS

@@ -1,7 +1,5 @@
 """`smartgw certs`: manages ordered, uploaded and file certificates."""
 
-from __future__ import annotations
-
 import argparse
 import errno
 import shlex

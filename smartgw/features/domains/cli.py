@@ -1,7 +1,5 @@
 """`smartgw domains`: adds, checks and removes custom domains."""
 
-from __future__ import annotations
-
 import argparse
 import shlex
 import time

@@ -1,7 +1,5 @@
 """`smartgw gateways`: lists all gateways, and registers remote ones."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Final

@@ -1,7 +1,5 @@
 """`smartgw rollouts`: shows rollouts, and starts, promotes or aborts one."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import sys

@@ -1,7 +1,5 @@
 """`smartgw webhooks`: manages the endpoints that receive events."""
 
-from __future__ import annotations
-
 import argparse
 from typing import TYPE_CHECKING, Final
 

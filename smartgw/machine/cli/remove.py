@@ -1,7 +1,5 @@
 """`smartgw gateways remove`: removes machines that are down, and takes over their apps."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections.abc import Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """`smartgw gateways rotate`: replaces the keys of an installation."""
 
-from __future__ import annotations
-
 import argparse
 import base64
 import time

@@ -1,7 +1,5 @@
 """Checks and connects the apps of `smartgw init --app`, and reports when they are served."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import secrets

@@ -1,7 +1,5 @@
 """Temporary directories left by a killed process are removed on the next start."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

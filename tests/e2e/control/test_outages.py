@@ -3,8 +3,6 @@
 Each outage has its own cluster. They spend most of their time waiting, so they run in parallel.
 """
 
-from __future__ import annotations
-
 import re
 import threading
 import time

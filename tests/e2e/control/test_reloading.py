@@ -1,7 +1,5 @@
 """Configuration reload on SIGHUP, and socket activation."""
 
-from __future__ import annotations
-
 import os
 import signal
 from collections.abc import Iterator

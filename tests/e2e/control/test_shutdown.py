@@ -1,7 +1,5 @@
 """Graceful shutdown and draining, as seen by clients."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import json

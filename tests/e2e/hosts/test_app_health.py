@@ -1,7 +1,5 @@
 """Frozen and failing apps behind a running sidecar or tunnel host."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Hosts reject writes that their cluster does not own, with real sidecars."""
 
-from __future__ import annotations
-
 import json
 import threading
 import time

@@ -1,7 +1,5 @@
 """The header files and the cache salt option of `smartgw host`."""
 
-from __future__ import annotations
-
 import json
 import time
 from pathlib import Path

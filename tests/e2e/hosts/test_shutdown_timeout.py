@@ -1,7 +1,5 @@
 """Hosts and gateways wait for long streams only while a successor is serving."""
 
-from __future__ import annotations
-
 import contextlib
 import signal
 import threading

@@ -3,8 +3,6 @@
 Socket.IO keeps sessions in process memory, and each session starts with several requests.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Clock skew is reported in the status and in the host's own log."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 

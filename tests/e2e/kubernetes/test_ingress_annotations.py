@@ -1,7 +1,5 @@
 """The annotations of ingress-nginx, translated, compiled and served by a real gateway."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import json

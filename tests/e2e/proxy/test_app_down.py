@@ -1,7 +1,5 @@
 """Load balancing when a host's app refuses connections or always fails."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import Counter

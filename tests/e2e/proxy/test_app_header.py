@@ -1,7 +1,5 @@
 """How a host learns which app a request is for."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """CORS as enforced by a real browser when a script calls an app on another origin."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path

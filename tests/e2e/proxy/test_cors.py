@@ -1,7 +1,5 @@
 """CORS over real sockets: preflight handling and cross-origin response headers."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Routing behind an operator's edge proxy that specifies the app for each request."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """Gateway errors reveal nothing about the host that failed."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

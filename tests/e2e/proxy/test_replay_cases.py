@@ -1,7 +1,5 @@
 """Bugs reported against other proxies, replayed against a real gateway and a verified host."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import threading

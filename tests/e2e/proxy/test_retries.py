@@ -1,7 +1,5 @@
 """Hosts that passed their last verification but have started failing since."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from types import SimpleNamespace

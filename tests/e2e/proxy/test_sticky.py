@@ -1,7 +1,5 @@
 """Sticky sessions over real sockets, with workers, clusters, drains and WebSockets."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from functools import partial

@@ -2,8 +2,6 @@
 never sign relayed challenges.
 """
 
-from __future__ import annotations
-
 import time
 
 import pytest

@@ -2,8 +2,6 @@
 host is available.
 """
 
-from __future__ import annotations
-
 import contextlib
 import random
 import time

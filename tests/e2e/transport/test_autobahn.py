@@ -1,7 +1,5 @@
 """Runs the Autobahn WebSocket cases with kosoku, directly and through a gateway."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import re

@@ -2,8 +2,6 @@
 transfers do not time out.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import time

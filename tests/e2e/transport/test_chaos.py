@@ -1,7 +1,5 @@
 """The gateway leaks no resources when many clients and hosts disconnect at random moments."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """A gateway limited to 256 file descriptors, with connections to its other listeners."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

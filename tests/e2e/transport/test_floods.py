@@ -1,7 +1,5 @@
 """Slow, idle, greedy and excessively many clients, and floods of NATS messages."""
 
-from __future__ import annotations
-
 import resource
 import select
 import socket

@@ -1,7 +1,5 @@
 """One address cannot take an app or a gateway down, and honest clients lose nothing meanwhile."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import queue

@@ -1,7 +1,5 @@
 """gRPC: HTTP/2 from a real client to a real server behind a sidecar."""
 
-from __future__ import annotations
-
 import base64
 import re
 import sys

@@ -1,7 +1,5 @@
 """Which headers the gateway removes, replaces, appends to or preserves."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -2,8 +2,6 @@
 other connections.
 """
 
-from __future__ import annotations
-
 import signal
 import threading
 from collections.abc import Callable

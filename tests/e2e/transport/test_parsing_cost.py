@@ -5,8 +5,6 @@ tests/support/fuzzing/cost.py. `./run bench parsing-cost` measures every header 
 and its `--fuzz` option searches for more costly inputs.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Iterator
 from pathlib import Path

@@ -4,8 +4,6 @@ Two clusters each own one app and forward the other. One counts callers in Valke
 memory.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import socket

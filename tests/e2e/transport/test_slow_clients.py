@@ -1,7 +1,5 @@
 """Liveness probes distinguish slow hosts, gateways and clusters from unresponsive ones."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 To see each test's peak memory, pass `--log-cli-level=INFO`.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 from collections.abc import Callable, Iterator, Sequence

@@ -2,8 +2,6 @@
 reaches the other.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Sequence

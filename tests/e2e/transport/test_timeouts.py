@@ -1,7 +1,5 @@
 """Tests every documented timeout, using a dedicated gateway with one-second timeouts."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Hosts and clients that close TLS early or violate the protocol."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import ssl

@@ -1,7 +1,5 @@
 """Which forwarding headers reach an app from untrusted clients and from trusted load balancers."""
 
-from __future__ import annotations
-
 import http.client
 import json
 from collections.abc import Iterator

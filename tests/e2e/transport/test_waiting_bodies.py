@@ -1,7 +1,5 @@
 """The bodies of waiting requests cannot fill a gateway's memory."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """WebSocket proxying: raw bytes are relayed only after a valid 101 response."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import threading

@@ -1,7 +1,5 @@
 """Fuzzing runs, plus injected bugs that verify that the fuzzer detects them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

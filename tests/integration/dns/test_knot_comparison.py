@@ -1,7 +1,5 @@
 """Compares answers to dig and kdig with Knot's."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.dns.knot_comparison import (

@@ -1,7 +1,5 @@
 """Tests for the DNS server's sockets over loopback: ordering, timeouts, limits and shutdown."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """Tests for how a host fetches the cluster list from a gateway of its own cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math

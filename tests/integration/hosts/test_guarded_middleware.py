@@ -1,7 +1,5 @@
 """Tests for the write guard in the ASGI and aiohttp middleware."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator, MutableMapping

@@ -1,7 +1,5 @@
 """The guard in the sidecar: a write for another cluster's app never reaches the app."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Connections to an app that speaks HTTP/2 (smartgw_hosts/tunnel/http2_app)."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

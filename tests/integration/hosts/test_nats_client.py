@@ -1,7 +1,5 @@
 """Tests the NATS client against a real server, covering every known silent failure mode."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import inspect

@@ -1,7 +1,5 @@
 """Tests that a host with several model servers routes each call by its deployment."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for what a sidecar reports to gateways when its app does not accept connections."""
 
-from __future__ import annotations
-
 import json
 import threading
 import time

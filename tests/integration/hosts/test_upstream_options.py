@@ -1,7 +1,5 @@
 """The upstream options of a host, against real servers."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

@@ -1,7 +1,5 @@
 """Tests that a host polls its gateways for the cluster list and uses it to authorize writes."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

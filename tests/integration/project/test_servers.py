@@ -1,7 +1,5 @@
 """Tests that the test servers start, freeze, restart and clean up after themselves."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

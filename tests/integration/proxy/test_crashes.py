@@ -3,8 +3,6 @@
 Two data planes run in this process, and some clients raise in the middle of their exchange.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Creates protected apps and their API keys through the real API."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A service client that calls real gateways at their API hostname, for black-box tests."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 from urllib.parse import urlencode

@@ -4,8 +4,6 @@ Run it with `python -m tests.support.apps.plain_app PORT NAME`. It serves a page
 endpoint and a WebSocket.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import json

@@ -5,8 +5,6 @@ A script is a plain function that runs in its own thread for each accepted conne
 return only real requests.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import hashlib

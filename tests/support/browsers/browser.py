@@ -4,8 +4,6 @@ Only aiohttp and the browser are required. Set `SMARTGW_CHROMIUM` or `SMARTGW_FI
 binary that is not in PATH.
 """
 
-from __future__ import annotations
-
 import abc
 import asyncio
 import contextlib

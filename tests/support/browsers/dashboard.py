@@ -9,8 +9,6 @@
 Every action waits for its element. While a dialog is open, only the dialog can be operated.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import functools

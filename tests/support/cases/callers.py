@@ -1,7 +1,5 @@
 """Runs key, header, token and scope cases."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Mapping
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Runs budget, call, usage and operation cases."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from collections.abc import Iterator, Mapping, Sequence

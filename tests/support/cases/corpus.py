@@ -7,8 +7,6 @@ each with its own cluster because all cases use the same app. The pass criteria 
 tests/support/cases/corpus_rules.py.
 """
 
-from __future__ import annotations
-
 import contextlib
 import gzip
 import json

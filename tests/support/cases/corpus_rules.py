@@ -4,8 +4,6 @@ A request must be rejected when required, forwarded at most once, never forwarde
 never split into a second request. The criteria for a response case are in its manifest.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, field
 from typing import Any

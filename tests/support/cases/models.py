@@ -4,8 +4,6 @@ The cases of `tests.support.cases.tunnels` describe the apps, catalogs and keys.
 is real, and the fake hosts only report whether they are full.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Mapping

@@ -3,8 +3,6 @@
 Addresses in `urls` are replaced with a local test server.
 """
 
-from __future__ import annotations
-
 import json
 import ssl
 import tempfile

@@ -4,8 +4,6 @@ This module opens the connections at a given rate and tracks their outcomes. The
 to send.
 """
 
-from __future__ import annotations
-
 import select
 import socket
 import time

@@ -1,7 +1,5 @@
 """Sends a burst of concurrent requests to several gateways."""
 
-from __future__ import annotations
-
 import threading
 
 from tests.support.gateways.gateway import Gateway, Host

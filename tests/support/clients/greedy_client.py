@@ -1,7 +1,5 @@
 """Clients that hold as much of a gateway as they can and finish nothing, and an app for them."""
 
-from __future__ import annotations
-
 import contextlib
 import select
 import socket

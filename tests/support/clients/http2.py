@@ -1,7 +1,5 @@
 """An HTTP/2 client for black-box tests. It uses `h2` and shares no code with the gateway."""
 
-from __future__ import annotations
-
 import ssl
 from collections import defaultdict
 from collections.abc import Callable

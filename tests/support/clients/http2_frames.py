@@ -1,7 +1,5 @@
 """Encodes raw HTTP/2 frames, including ones that a real client would refuse to send."""
 
-from __future__ import annotations
-
 import struct
 
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"

@@ -1,7 +1,5 @@
 """Streams large bodies through a gateway and measures its memory growth."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import time

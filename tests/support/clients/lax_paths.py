@@ -1,7 +1,5 @@
 """Generates the spellings of protected paths that a lenient host accepts."""
 
-from __future__ import annotations
-
 import random
 import re
 from collections.abc import Callable, Iterator

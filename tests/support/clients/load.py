@@ -6,8 +6,6 @@ connections and lost requests. A request is lost if it does not get a complete 2
 reason, including a keep-alive connection closing just as the request is sent.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

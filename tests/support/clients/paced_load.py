@@ -5,8 +5,6 @@ is open-loop: each request is sent on schedule whether or not earlier ones have 
 stall affects every request that was due during it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -5,8 +5,6 @@ Parsing is strict (RFC 9112 framing, CRLF only), so that malformed gateway respo
 blocking, with one thread per connection.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 import select

@@ -4,8 +4,6 @@ It uses the handshake and tokens of routing/clusters/ but none of the data path,
 alter anything between signing and sending.
 """
 
-from __future__ import annotations
-
 import json
 import ssl
 import time

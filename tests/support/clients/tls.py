@@ -1,7 +1,5 @@
 """A test CA, certificates and TLS clients for black-box tests."""
 
-from __future__ import annotations
-
 import os
 import socket
 import ssl

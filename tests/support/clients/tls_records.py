@@ -1,7 +1,5 @@
 """A TLS endpoint that lets tests combine, delay and forge records."""
 
-from __future__ import annotations
-
 import hmac
 import socket
 import ssl

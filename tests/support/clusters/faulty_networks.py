@@ -3,8 +3,6 @@
 The directory lists each cluster's relay port. Clients connect to the gateways directly.
 """
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import struct

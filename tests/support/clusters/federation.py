@@ -4,8 +4,6 @@ All clusters share one NATS server, one bucket and one directory file. Each star
 and tests add hosts and further gateways.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Clusters whose apps have routing rules, and the upstream servers those rules refer to."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import ssl

@@ -1,7 +1,5 @@
 """Drives the demo app's page in a real browser."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Starts a DNS server and queries it over TCP."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator

@@ -5,8 +5,6 @@ requests, or if doubling its size more than doubles the work. Only CPU time is m
 minimum of several measurements is used to filter out machine noise.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from abc import ABC, abstractmethod

@@ -5,8 +5,6 @@ tests/support/fuzzing/cost.py measures the inputs, and tests/e2e/transport/test_
 `./run bench parsing-cost` use the results.
 """
 
-from __future__ import annotations
-
 import json
 import struct
 from collections.abc import Callable, Iterator, Mapping

@@ -5,8 +5,6 @@ check confirms that 1,000 idle connections do not block other clients. The run f
 memory growth, or on a response that is too long, unparsable or dependent on earlier queries.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

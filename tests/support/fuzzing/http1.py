@@ -4,8 +4,6 @@ Our parsing of requests, responses and chunked bodies is compared with llhttp an
 differences are listed with their reasons.
 """
 
-from __future__ import annotations
-
 import re
 import traceback
 from collections import Counter

@@ -4,8 +4,6 @@ All randomness comes from one `random.Random`, so a seed reproduces a run. Each 
 usually valid, so that the parser gets far enough to reach the invalid part.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from random import Random

@@ -4,8 +4,6 @@ Our parser is driven the way the gateway drives it, optionally in pieces and wit
 incomplete heads. Allowed differences are listed in tests/support/fuzzing/http1.py.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from enum import Enum

@@ -4,8 +4,6 @@ It runs against a real gateway, authenticated as a service, and finds server err
 responses, and responses that violate the schema.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

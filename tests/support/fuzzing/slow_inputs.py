@@ -4,8 +4,6 @@ It starts from costly_inputs.py, keeps the inputs that cost the most for their l
 those.
 """
 
-from __future__ import annotations
-
 import random
 import time
 from collections.abc import Iterable, Sequence

@@ -1,7 +1,5 @@
 """A gateway whose apps have budgets and are served by the demo model."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable
 from pathlib import Path

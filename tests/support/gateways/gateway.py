@@ -5,8 +5,6 @@ SDK's challenge responder and wire format. `Sidecar` runs the real `smartgw host
 listens on loopback and exits with the test process.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import http.client

@@ -4,8 +4,6 @@ These helpers start the next `smartgw serve` with the same configuration, stop a
 inspect its processes.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Registers many apps at once and observes when a gateway applies changes to them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from smartgw.features.apps.records import App

@@ -1,7 +1,5 @@
 """A gateway whose apps have their own rules and plugins."""
 
-from __future__ import annotations
-
 import json
 from itertools import count
 from pathlib import Path

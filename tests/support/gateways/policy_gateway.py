@@ -3,8 +3,6 @@
 As a program, it runs `smartgw serve` with the policies from the JSON file in its first argument.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Mapping

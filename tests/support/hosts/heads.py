@@ -1,7 +1,5 @@
 """Parses request and response heads for the tests of heads.py."""
 
-from __future__ import annotations
-
 from smartgw_hosts.http.heads import (
     CAPTURED,
     DROP,

@@ -1,7 +1,5 @@
 """The host end of an HTTP/2 connection. It uses `h2` and shares no code with the gateway."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 import h2.config

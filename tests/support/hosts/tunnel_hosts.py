@@ -1,7 +1,5 @@
 """Tunnel hosts for a test cluster, run either in a thread or as a command."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import io

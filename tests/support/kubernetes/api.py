@@ -1,7 +1,5 @@
 """A blocking Kubernetes client for tests. Each call of kubectl would cost 0.1 s of CPU time."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import ssl

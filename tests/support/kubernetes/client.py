@@ -1,7 +1,5 @@
 """Sends the requests of scenarios, each on a new connection."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import json

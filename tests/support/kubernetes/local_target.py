@@ -4,8 +4,6 @@ The objects live in memory. The controller's translators, applier and status cod
 usual, and requests pass through a real gateway and agent.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -8,8 +8,6 @@ To keep a node running while you work in a shell, or for one command:
     ./run python -m tests.support.kubernetes.node [COMMAND...]
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import io

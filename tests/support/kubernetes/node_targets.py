@@ -1,7 +1,5 @@
 """Runs scenarios against our controller on a real node."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Builds the objects that tests apply to a node."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

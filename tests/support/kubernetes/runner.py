@@ -1,7 +1,5 @@
 """Runs a scenario against a controller. See `scenarios` for the format."""
 
-from __future__ import annotations
-
 import abc
 import base64
 import http.client

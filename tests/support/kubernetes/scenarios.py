@@ -49,8 +49,6 @@ name all listeners. For an Ingress, `error` is the reason of its rejection, or "
 A request has the fields of `Request`, and expects the response that those of `Expected` describe.
 """
 
-from __future__ import annotations
-
 import base64
 import datetime
 import tomllib

@@ -5,8 +5,6 @@ the documented permissions. The Gateway API's CRDs are downloaded, unless $GATEW
 folder that contains them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sys

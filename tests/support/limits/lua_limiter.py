@@ -1,7 +1,5 @@
 """Runs the limiter's Lua script in a real Valkey and compares it with the in-memory limiter."""
 
-from __future__ import annotations
-
 import random
 import socket
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Sends requests as distinct clients and reads the rate limit headers."""
 
-from __future__ import annotations
-
 import re
 
 from tests.support.clients.raw_http import RawResponse

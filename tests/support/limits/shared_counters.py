@@ -1,7 +1,5 @@
 """Drives one process's shared counters against a real Redis server."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncIterator, Sequence
 

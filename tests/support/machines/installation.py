@@ -1,7 +1,5 @@
 """Machines that `smartgw init` and `smartgw join` set up, each on its own loopback ports."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -4,8 +4,6 @@ Each machine has its own network, hostname, process IDs and `/var/lib`, so comma
 their default ports and directories. Nothing outlives the test process, and no packet leaves it.
 """
 
-from __future__ import annotations
-
 import os
 import secrets
 import signal

@@ -5,8 +5,6 @@ creates its sockets, threads and child processes there, so each machine has its 
 and port 53.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import os

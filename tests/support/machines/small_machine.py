@@ -3,8 +3,6 @@
 Nothing enforces that size, so a test measures what the gateway's processes use.
 """
 
-from __future__ import annotations
-
 import http.client
 import re
 import resource

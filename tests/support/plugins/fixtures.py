@@ -1,7 +1,5 @@
 """Shared fixtures. Each test file gets its own cluster and gateway, so files stay independent."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -13,8 +13,6 @@ The declaration lasts until the end of the test file, because a shared process m
 after the test has finished.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Generator
 from pathlib import Path

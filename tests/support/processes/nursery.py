@@ -3,8 +3,6 @@
 Importing the gateway takes a second of CPU, and the suite starts hundreds of programs.
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import ctypes

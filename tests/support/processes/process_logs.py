@@ -1,7 +1,5 @@
 """Reads the logs of test processes, and finds tracebacks for the plugin in `tracebacks.py`."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

@@ -1,7 +1,5 @@
 """Runs programs and captures their output. Our own programs start from the fork server."""
 
-from __future__ import annotations
-
 import os
 import sys
 import tempfile

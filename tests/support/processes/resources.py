@@ -4,8 +4,6 @@ The gateway runs alone on one core and the load runs on another. Memory, file de
 time are read from the kernel.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import resource

@@ -3,8 +3,6 @@
 Use `with Nats() as nats:`, `async with Nats() as nats:`, or `start()` and `stop()`.
 """
 
-from __future__ import annotations
-
 import abc
 import asyncio
 import contextlib

@@ -1,7 +1,5 @@
 """Hypothesis strategies for routes and requests."""
 
-from __future__ import annotations
-
 from hypothesis import strategies as st
 
 PATHS = ("/", "/a", "/b", "/a/", "/a/b", "/{x}", "/a{x}", "/{x}b", "/{x}/b", "/a/{x}", "/{x}/{y}")

@@ -4,8 +4,6 @@ The engine sees read-only cgroups and kernel settings and has its own network, s
 nothing on the real machine. Nothing outlives the test process, and no image is pulled.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -3,8 +3,6 @@
 It uses two threads per connection and does not parse the traffic.
 """
 
-from __future__ import annotations
-
 import contextlib
 import random
 import socket

@@ -1,7 +1,5 @@
 """Starts and stops TCP servers in a test's event loop without leaking connections."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager

@@ -3,8 +3,6 @@
 Backup and restore work like `nats stream backup` and `nats stream restore`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

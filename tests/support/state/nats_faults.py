@@ -1,7 +1,5 @@
 """A three-server NATS cluster that tests can partition, and steady traffic through a gateway."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests extracting a normalized hostname from an HTTP authority."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

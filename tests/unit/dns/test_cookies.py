@@ -1,7 +1,5 @@
 """Tests DNS server cookies, which are valid for one address for an hour (RFC 7873, RFC 9018)."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

@@ -1,7 +1,5 @@
 """Tests encoding answers: standard wire format and message size limits."""
 
-from __future__ import annotations
-
 import dns.message
 import dns.rdataclass
 import dns.rdatatype

@@ -2,8 +2,6 @@
 handled safely.
 """
 
-from __future__ import annotations
-
 import dns.edns
 import dns.exception
 import dns.message

@@ -1,7 +1,5 @@
 """Tests response rate limiting: network grouping and the per-second allowance."""
 
-from __future__ import annotations
-
 import ipaddress
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests DNS responses: cached responses are correct for every name, and size limits hold."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests chunked body decoding for arbitrary bytes and read boundaries."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterable, Iterator, Sequence
 

@@ -1,7 +1,5 @@
 """Tests the host's write guard: ownership checks and identifying a request's app."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -4,8 +4,6 @@ Framing and Connection are covered in test_http1_framing.py, and responses in
 test_http1_answers.py. tests/support/fuzzing/http1.py compares the results with other parsers.
 """
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Tests request body framing and the Connection, Upgrade and Expect headers."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Runs the fuzzer, and checks that it finds deliberately injected bugs."""
 
-from __future__ import annotations
-
 import pytest
 
 from smartgw_hosts.http import chunked, heads

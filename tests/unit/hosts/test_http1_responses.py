@@ -1,7 +1,5 @@
 """Tests response head parsing, so that a malformed response never reaches another client."""
 
-from __future__ import annotations
-
 import contextlib
 from copy import copy
 

@@ -1,7 +1,5 @@
 """Both ends of a tunnel share the link and their memory fairly among streams."""
 
-from __future__ import annotations
-
 import os
 import socket
 from collections import Counter

@@ -1,7 +1,5 @@
 """The streams of an HTTP/2 connection share its buffers (smartgw_hosts/http/http2_session)."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Tests the token bucket that paces bursts of work."""
 
-from __future__ import annotations
-
 import pytest
 
 from smartgw_hosts.token_bucket import TokenBucket

@@ -1,7 +1,5 @@
 """Tests that buffered and direct writes are sent in order."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests how the outcome of an attempt affects a peer's circuit breaker."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 from typing import Any

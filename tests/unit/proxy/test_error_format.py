@@ -1,7 +1,5 @@
 """Tests gateway error responses in JSON and HTML."""
 
-from __future__ import annotations
-
 import json
 import re
 from html.parser import HTMLParser

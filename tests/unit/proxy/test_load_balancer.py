@@ -1,7 +1,5 @@
 """Tests weighted power-of-two-choices load balancing with a seeded random generator."""
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Sequence
 from itertools import accumulate

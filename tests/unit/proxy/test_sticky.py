@@ -1,7 +1,5 @@
 """Sticky sessions, including caller identification and the affinity cookie."""
 
-from __future__ import annotations
-
 import sys
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """Tests which origins may read an app's responses, and the CORS headers that allow it."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

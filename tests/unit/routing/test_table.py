@@ -1,7 +1,5 @@
 """Tests how announcements become hostnames, comparing snapshots with a simple dict model."""
 
-from __future__ import annotations
-
 import time
 from dataclasses import dataclass, field, replace
 

@@ -1,7 +1,5 @@
 """Tests that reserved paths are recognized in any spelling, and similar paths go to the app."""
 
-from __future__ import annotations
-
 import sys
 import time
 import unicodedata

@@ -1,7 +1,5 @@
 """Tests with a fake clock that nothing expires early, late, twice or after removal."""
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 import itertools

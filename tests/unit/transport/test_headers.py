@@ -1,7 +1,5 @@
 """Tests which headers are forwarded, removed or set by the gateway, including spoofing attempts."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

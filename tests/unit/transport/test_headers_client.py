@@ -1,7 +1,5 @@
 """Tests determining and forwarding the client's identity behind proxies."""
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Tests that one tenant's cookies never reach another tenant."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Tests building and parsing the head of a request forwarded to a peer."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """What several commands share to put a password on an app, and to say who can reach it."""
 
-from __future__ import annotations
-
 import argparse
 import getpass
 import os

@@ -1,7 +1,5 @@
 """`smartgw apps`: shows and changes registered apps."""
 
-from __future__ import annotations
-
 import argparse
 import re
 import shlex

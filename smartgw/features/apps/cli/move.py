@@ -1,7 +1,5 @@
 """`smartgw apps move`: changes the owner of an app."""
 
-from __future__ import annotations
-
 import argparse
 import shlex
 import sys

@@ -1,7 +1,5 @@
 """`smartgw policies`: manages the named lists of plugins that protect apps."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import shlex

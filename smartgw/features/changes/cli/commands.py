@@ -1,7 +1,5 @@
 """`smartgw apply`, `diff`, `changes` and `rollback`."""
 
-from __future__ import annotations
-
 import argparse
 from typing import TYPE_CHECKING
 

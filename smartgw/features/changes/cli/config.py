@@ -1,7 +1,5 @@
 """`smartgw config`: shows the settings, and changes the shared ones."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import re

@@ -1,7 +1,5 @@
 """Reads a change from files, sends it, and prints the result."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -1,7 +1,5 @@
 """`smartgw tokens`: manages API tokens and join tokens."""
 
-from __future__ import annotations
-
 import argparse
 import re
 import sys

@@ -3,8 +3,6 @@
 The output follows the format of `dig` and adds the caller's remaining query budgets.
 """
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final

@@ -1,7 +1,5 @@
 """`smartgw zones`: shows and changes DNS zones."""
 
-from __future__ import annotations
-
 import argparse
 import re
 import sys

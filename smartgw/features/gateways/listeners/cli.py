@@ -1,7 +1,5 @@
 """`smartgw gateways listeners`: assigns pool ports to named listeners."""
 
-from __future__ import annotations
-
 import argparse
 from typing import TYPE_CHECKING, Final
 

@@ -1,7 +1,5 @@
 """The `drain` and `undrain` actions of `smartgw gateways` and `smartgw hosts`."""
 
-from __future__ import annotations
-
 import argparse
 import shlex
 import sys

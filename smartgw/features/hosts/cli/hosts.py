@@ -1,7 +1,5 @@
 """`smartgw hosts`: lists hosts and their states."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """`smartgw gateways cluster-keys`: shows which tunnel hosts have stored the cluster's keys."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Iterator
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """`smartgw models`: manages the models in catalogs and their deployments."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import math

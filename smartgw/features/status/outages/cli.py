@@ -1,7 +1,5 @@
 """`smartgw status outages`: says when and why an app was down."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Final

@@ -1,7 +1,5 @@
 """`smartgw secrets`: manages the values that plugins reference as `secret:NAME`."""
 
-from __future__ import annotations
-
 import argparse
 import getpass
 import sys

@@ -1,7 +1,5 @@
 """`smartgw tenants`: shows and sets the quotas of tenants."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, Literal

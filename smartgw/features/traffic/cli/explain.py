@@ -1,7 +1,5 @@
 """`smartgw explain`: shows how a gateway would route a request, or looks up an ID."""
 
-from __future__ import annotations
-
 import argparse
 import re
 import shlex

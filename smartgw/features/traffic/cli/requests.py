@@ -1,7 +1,5 @@
 """`smartgw requests`: lists or follows recent requests."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import re

@@ -1,7 +1,5 @@
 """`smartgw budgets`: shows remaining budgets, and manages budget groups."""
 
-from __future__ import annotations
-
 import argparse
 import shlex
 from functools import partial

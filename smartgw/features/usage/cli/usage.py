@@ -1,7 +1,5 @@
 """`smartgw usage`: reports usage by day, tenant, app, hostname, caller and model."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The demo page in a real browser, served through the gateway."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Handing over a gateway's listening sockets from one generation to the next."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Upgrades by handover: crashes, tunnel hosts, reports and false alarms."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

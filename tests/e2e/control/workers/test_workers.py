@@ -1,7 +1,5 @@
 """Black-box tests of a gateway with multiple worker processes."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -5,8 +5,6 @@ tunnel host with write guards. Most moves lose a gateway or the command midway. 
 compares what the clients saw with the apps' own logs.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import random

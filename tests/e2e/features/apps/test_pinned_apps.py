@@ -1,7 +1,5 @@
 """Pinned apps in two real clusters: routing, forwards and the hosts' write guards."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

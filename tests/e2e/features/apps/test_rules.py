@@ -1,7 +1,5 @@
 """`smartgw apps rules test APP FILE --log LOG` on the access log of a real gateway."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from itertools import product

@@ -1,7 +1,5 @@
 """Replacing an app's rules is atomic for the requests in flight."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Directory failures of every kind under load, with a one-second grace period."""
 
-from __future__ import annotations
-
 import json
 import re
 import threading

@@ -1,7 +1,5 @@
 """Hosts that fail identity verification receive only challenges, and the status explains why."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import os

@@ -1,7 +1,5 @@
 """NATS server failures do not remove working hosts and appear in status."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import time

@@ -1,7 +1,5 @@
 """A host whose enrollment is revoked loses its open connections and gets no new requests."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Over real sockets: buffering, reserving, rewriting and settling model calls."""
 
-from __future__ import annotations
-
 import json
 import re
 import threading

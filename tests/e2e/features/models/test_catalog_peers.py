@@ -1,7 +1,5 @@
 """Calls to models whose hosts are in another cluster."""
 
-from __future__ import annotations
-
 import gzip
 import json
 from collections.abc import Iterator

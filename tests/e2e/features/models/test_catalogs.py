@@ -1,7 +1,5 @@
 """Routing by model name, through a real gateway to real hosts."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections import Counter

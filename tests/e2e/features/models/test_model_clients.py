@@ -2,8 +2,6 @@
 removal of account headers.
 """
 
-from __future__ import annotations
-
 import gzip
 import json
 import re

@@ -1,7 +1,5 @@
 """Fallback between model servers, deployments and clusters."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator
 from contextlib import closing

@@ -1,7 +1,5 @@
 """The app that a client calls is charged once, wherever the call enters and is served."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from functools import partial

@@ -1,7 +1,5 @@
 """Two gateways share budgets through one Valkey server."""
 
-from __future__ import annotations
-
 import json
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Calls for a stored response reach the host that stores it, and only its owner has access."""
 
-from __future__ import annotations
-
 import json
 import secrets
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Apps with restricted access, through a real gateway with a real state store."""
 
-from __future__ import annotations
-
 import base64
 import json
 import re

@@ -1,7 +1,5 @@
 """Propagating the caller's identity between clusters."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """A gateway's workers share rate limit counters in Redis."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

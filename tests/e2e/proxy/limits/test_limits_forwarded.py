@@ -1,7 +1,5 @@
 """Rate limits for requests that one cluster forwards to another."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Changing an app's rate limit through the API while the app receives traffic."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Rate limits that several gateways share in a real Valkey, and the fallback when it is down."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Iterator

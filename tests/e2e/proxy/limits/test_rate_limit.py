@@ -1,7 +1,5 @@
 """Rate limiting over real sockets: admission, response headers and 429 errors."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Over real sockets: which responses are compressed, and that compression is lossless."""
 
-from __future__ import annotations
-
 import gzip
 import random
 import subprocess

@@ -1,7 +1,5 @@
 """Over real sockets: how the built-in plugins affect requests and responses."""
 
-from __future__ import annotations
-
 import json
 import os
 import threading

@@ -1,7 +1,5 @@
 """Over real sockets: well-behaved and misbehaving Python plugins."""
 
-from __future__ import annotations
-
 import json
 import threading
 from collections.abc import Iterator

@@ -2,8 +2,6 @@
 connected through fault-injecting wires.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import time

@@ -1,7 +1,5 @@
 """Forwarding between clusters: cases that the failover table does not cover."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import Counter

@@ -1,7 +1,5 @@
 """Forwards avoid a gateway that has no host for an app while a sibling has one."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Forwarding 96 MiB to a stalled reader does not increase the memory use of either gateway."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Forwarding between real gateways: what is sent over peer connections, and to whom."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import json

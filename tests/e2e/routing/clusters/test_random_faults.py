@@ -1,7 +1,5 @@
 """Random host and network faults in three clusters under load."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

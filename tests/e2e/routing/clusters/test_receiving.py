@@ -4,8 +4,6 @@ The sender is simulated with raw bytes (tests/support/clients/raw_peer.py). The 
 and its hosts are real.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import json

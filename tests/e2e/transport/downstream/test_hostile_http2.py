@@ -1,7 +1,5 @@
 """Hostile HTTP/2 frames, with prior knowledge and over TLS."""
 
-from __future__ import annotations
-
 import struct
 import time
 from collections.abc import Iterator

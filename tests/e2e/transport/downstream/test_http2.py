@@ -1,7 +1,5 @@
 """HTTP/2 clients: streams, flow control, resets and per-client resource limits."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import os

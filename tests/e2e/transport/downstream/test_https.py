@@ -1,7 +1,5 @@
 """HTTPS termination: certificates, redirects and HTTP/1.1 over TLS."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import signal

@@ -1,7 +1,5 @@
 """Third-party HTTPS clients, each using its preferred HTTP version."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from collections.abc import Iterator

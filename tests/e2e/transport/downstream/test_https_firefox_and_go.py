@@ -1,7 +1,5 @@
 """Firefox and Go's client use the demo app over HTTPS."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """HTTPS while certificates change, with many unknown names, and with many idle clients."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import socket

@@ -1,7 +1,5 @@
 """Limits on TLS messages that a client sends after the handshake."""
 
-from __future__ import annotations
-
 import _ssl
 import ctypes
 import socket

@@ -1,7 +1,5 @@
 """Third-party TLS and HTTP/2 scanners find only what docs/features/tls.md explains."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

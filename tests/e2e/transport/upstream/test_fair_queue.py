@@ -1,7 +1,5 @@
 """Fair sharing of a host's or peer's connections between apps and client addresses."""
 
-from __future__ import annotations
-
 import json
 import select
 import socket

@@ -1,7 +1,5 @@
 """HTTP/2 to hosts: how the gateway handles valid and invalid frames."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import Counter, defaultdict

@@ -1,7 +1,5 @@
 """Long-lived streams do not starve other requests, and errors name the limit that was reached."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import hashlib

@@ -3,8 +3,6 @@
 The gateway runs in its own mount namespace, where the system resolver is a test name server.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A gateway runs out of local ports, in a network namespace of its own."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import os

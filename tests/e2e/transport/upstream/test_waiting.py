@@ -1,7 +1,5 @@
 """Requests that are queued for a connection to their host, and the choice between hosts."""
 
-from __future__ import annotations
-
 import json
 import threading
 from collections import Counter

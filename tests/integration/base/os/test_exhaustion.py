@@ -1,7 +1,5 @@
 """Tests for how port and file descriptor exhaustion is classified and reported."""
 
-from __future__ import annotations
-
 import errno
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for daily usage, summed across all gateways."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

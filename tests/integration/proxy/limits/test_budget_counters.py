@@ -1,7 +1,5 @@
 """Budgets wait for a slow Redis, and a rejected call costs nothing."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Iterator

@@ -1,7 +1,5 @@
 """Tests that metered budgets are charged atomically and fail closed without Redis."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator

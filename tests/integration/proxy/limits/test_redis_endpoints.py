@@ -1,7 +1,5 @@
 """Tests for connecting to standalone Redis, Sentinel and Redis Cluster, and for TLS."""
 
-from __future__ import annotations
-
 import asyncio
 import datetime
 import hashlib

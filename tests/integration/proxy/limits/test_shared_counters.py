@@ -1,7 +1,5 @@
 """Tests for counters that are shared through a real Valkey, including its failure modes."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Tests that window.lua in a real Valkey matches the in-memory limiter."""
 
-from __future__ import annotations
-
 import calendar
 import random
 from collections.abc import Iterator

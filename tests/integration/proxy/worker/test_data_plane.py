@@ -1,7 +1,5 @@
 """Tests for an in-process data plane: host churn, and per-request and per-client limits."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

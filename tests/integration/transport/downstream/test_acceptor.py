@@ -1,7 +1,5 @@
 """Tests for accepting connections on sockets that several processes share."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import resource

@@ -1,7 +1,5 @@
 """Bursts of TLS handshakes, and clients that stall theirs. The limits are scaled down."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

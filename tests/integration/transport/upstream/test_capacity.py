@@ -1,7 +1,5 @@
 """Tests for which request gets a connection when the process is at its connection limit."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress

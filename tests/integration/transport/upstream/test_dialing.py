@@ -1,7 +1,5 @@
 """Tests for how a PeerPool dials a peer's gateways and when it marks them as failing."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Coroutine

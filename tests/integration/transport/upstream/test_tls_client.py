@@ -1,7 +1,5 @@
 """Tests the TLS client against standard library servers."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc

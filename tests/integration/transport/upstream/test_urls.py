@@ -1,7 +1,5 @@
 """Tests for which upstream URLs are dialed and when they receive requests."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests the worker pool and its slots without real processes."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from typing import Any, cast

@@ -1,7 +1,5 @@
 """Tests replaying access log entries against different rules."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from hypothesis import given

@@ -1,7 +1,5 @@
 """Buckets refill exactly, and a call's budgets are charged atomically."""
 
-from __future__ import annotations
-
 from fractions import Fraction
 
 import pytest

@@ -1,7 +1,5 @@
 """Windows of many callers in bounded memory."""
 
-from __future__ import annotations
-
 import itertools
 import tracemalloc
 

@@ -1,7 +1,5 @@
 """The sliding window against a brute-force model, and what it costs."""
 
-from __future__ import annotations
-
 import random
 import sys
 from copy import copy

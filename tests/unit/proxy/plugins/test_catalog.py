@@ -1,7 +1,5 @@
 """Validation of plugin entries, and the location of errors."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

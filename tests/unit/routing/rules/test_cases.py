@@ -1,7 +1,5 @@
 """Runs the case files for rule validation and request routing."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests route precedence against bugs reported in other gateways."""
 
-from __future__ import annotations
-
 from itertools import permutations
 from typing import Any
 

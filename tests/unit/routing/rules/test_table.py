@@ -1,7 +1,5 @@
 """Compares the route table with a reference implementation that tries every match."""
 
-from __future__ import annotations
-
 import random
 import re
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Tests that buffering to and from an HTTP/1.1 client is bounded."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 from unittest.mock import Mock

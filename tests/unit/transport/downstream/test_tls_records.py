@@ -1,7 +1,5 @@
 """Tests how much input a TLS connection buffers and decrypts at once."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -4,8 +4,6 @@ The server side is the library that Node.js and the host SDK use, with its real 
 clock is frozen.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any

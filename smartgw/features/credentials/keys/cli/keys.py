@@ -1,7 +1,5 @@
 """`smartgw api-keys`: creates, lists, updates, rotates and revokes API keys."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Iterator, Sequence
 from functools import partial

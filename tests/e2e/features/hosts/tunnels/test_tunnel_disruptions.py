@@ -1,7 +1,5 @@
 """Tunnels during outages, freezes and revocations, and with misbehaving clients."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """Tunnel hosts connecting to real gateways with the SDK's agent."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

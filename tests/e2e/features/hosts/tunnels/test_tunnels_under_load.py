@@ -1,7 +1,5 @@
 """Tunnels are cut, and gateways come and go behind HAProxy."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

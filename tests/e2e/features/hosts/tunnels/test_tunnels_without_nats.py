@@ -1,7 +1,5 @@
 """Tunnel hosts find every gateway while NATS is down."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests for what LLM calls reserve and for the usage that responses report."""
 
-from __future__ import annotations
-
 import json
 import tracemalloc
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """A call that works directly also works through the gateway."""
 
-from __future__ import annotations
-
 import json
 from email import message_from_bytes
 from email.message import Message

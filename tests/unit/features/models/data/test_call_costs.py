@@ -1,7 +1,5 @@
 """A client cannot make a call cost less than what it is served."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

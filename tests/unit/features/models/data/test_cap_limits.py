@@ -1,7 +1,5 @@
 """The gateway's cap fits the limits that a model server has reported."""
 
-from __future__ import annotations
-
 import pytest
 
 from smartgw.features.models.data.cap_refusal import (

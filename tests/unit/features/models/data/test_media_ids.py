@@ -1,7 +1,5 @@
 """A client cannot choose the key of a cache that a model server's callers share."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from typing import Any
