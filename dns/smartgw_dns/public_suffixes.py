@@ -1,17 +1,12 @@
 """Looks up names in Mozilla's Public Suffix List (publicsuffix.org)."""
 
 from functools import cache
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from publicsuffixlist import PublicSuffixList
+lazy from publicsuffixlist import PublicSuffixList
 
 
 @cache
 def _suffixes() -> PublicSuffixList:
-    # Loaded lazily, because the list takes megabytes and a few hundred milliseconds.
-    from publicsuffixlist import PublicSuffixList
-
     return PublicSuffixList()
 
 

@@ -6,7 +6,11 @@ import secrets
 import time
 from collections.abc import Awaitable, Callable, Iterable, MutableMapping
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+
+# aiohttp is an optional dependency.
+lazy from aiohttp import web
+lazy from aiohttp.typedefs import Middleware
 
 from smartgw_hosts.agent import HostAgent
 from smartgw_hosts.protocol.challenge import (
@@ -20,10 +24,6 @@ from smartgw_hosts.protocol.headers import OWNER_UNKNOWN_HEADER, TOKEN_HEADER
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.refusals import REQUEST_REFUSED, error_body
 from smartgw_hosts.write_guard import Accept, NotOwner, WriteGuard
-
-if TYPE_CHECKING:  # aiohttp is an optional dependency
-    from aiohttp import web
-    from aiohttp.typedefs import Middleware
 
 BODY_TIMEOUT: Final = 2.0
 """Timeout for reading a challenge body, equal to the gateway's challenge timeout."""
@@ -199,8 +199,6 @@ def aiohttp_middleware(
     it defaults to the agent's guard, and False disables it. Streamed responses do not get the
     unknown-owner header.
     """
-    from aiohttp import web  # only an aiohttp app comes here, and it has aiohttp
-
     responder, write_guard = _responder(agent), _guard(agent, guard)
     connections = _GatewayConnections()
 

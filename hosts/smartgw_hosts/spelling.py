@@ -3,6 +3,9 @@
 import unicodedata
 from typing import Final
 
+# A bare installation lacks it, and its commands must still load.
+lazy import idna
+
 _TRUE: Final = ("true", "yes", "on", "1")
 _FALSE: Final = ("false", "no", "off", "0")
 
@@ -22,8 +25,6 @@ def is_on(text: str) -> bool:
 
 def a_label(text: str) -> str:
     """Return a Unicode label of a hostname in Punycode (IDNA 2008). Raises ValueError."""
-    import idna  # A bare installation lacks it, and its commands must still load.
-
     # IDNA 2008 does not map case (RFC 5891 4.2.1). Any other input that would need mapping is
     # rejected, so that the registered name is exactly what the user entered.
     label = unicodedata.normalize("NFC", text.lower())

@@ -16,11 +16,11 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
-
-# Every command imports this module, so the slow imports of asyncio and ssl are deferred.
-if TYPE_CHECKING:
-    import asyncio
+from typing import Any, Final
+lazy import asyncio
+lazy import ssl
+lazy import subprocess
+lazy import uuid
 
 if sys.platform == "win32":
     import ctypes
@@ -60,8 +60,6 @@ _ENABLE_VIRTUAL_TERMINAL_PROCESSING: Final = 4
 def prepare_command() -> None:
     """Give a command UTF-8 streams, terminal escape sequences and the system's trusted CAs."""
     if sys.platform == "darwin":
-        import ssl
-
         # The Python from python.org trusts no CA until the user runs a separate script.
         paths = ssl.get_default_verify_paths()
         if not (paths.cafile or paths.capath):
@@ -131,8 +129,6 @@ def network_cards() -> dict[str, str]:
                 request = struct.pack("40s", os.fsencode(device.parent.name))
                 cards[mac] = socket.inet_ntoa(fcntl.ioctl(probe, _SIOCGIFADDR, request)[20:24])
     else:
-        import uuid
-
         # The multicast bit marks the random value that stands in for a missing address.
         if not (node := uuid.getnode()) & (1 << 40):
             cards[f"{node:012x}"] = ""
@@ -415,8 +411,6 @@ class _WindowsSelector(selectors.SelectSelector):
 
 def new_event_loop() -> asyncio.AbstractEventLoop:
     """Return a standard event loop that is suitable for a long-running server."""
-    import asyncio
-
     if sys.platform == "win32":
         # The default loop closes a listener for good when accepting one connection fails.
         return asyncio.SelectorEventLoop(_WindowsSelector())
@@ -441,8 +435,6 @@ def signal_own_process(number: int) -> None:
 
 def on_shutdown_signal(callback: Callable[[int], object]) -> None:
     """Call `callback` on the first SIGTERM, Ctrl-C or Ctrl-Break. A second one exits at once."""
-    import asyncio
-
     loop = asyncio.get_running_loop()
     signals = shutdown_signals()
 
@@ -463,8 +455,6 @@ def on_shutdown_signal(callback: Callable[[int], object]) -> None:
 
 def start_orphan(command: list[str], environment: dict[str, str], descriptor: int) -> int:
     """Start a program that has no parent but inherits a descriptor. Return its process group."""
-    import subprocess
-
     group = 0
     if sys.platform != "win32":
         if (group := os.fork()) == 0:
@@ -491,8 +481,6 @@ def wait_until_readable(descriptor: int, timeout: float) -> bool:
 
 def on_retire_signal(callback: Callable[[], object]) -> None:
     """Call `callback` when another process calls `send_retire_signal`. Not on Windows."""
-    import asyncio
-
     if sys.platform != "win32":
         asyncio.get_running_loop().add_signal_handler(signal.SIGUSR1, callback)
 

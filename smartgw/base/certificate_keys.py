@@ -5,18 +5,17 @@ Hosts do not install it, so they use the reader in `smartgw_hosts.pinned_tls` in
 """
 
 import ssl
-from typing import TYPE_CHECKING
+
+lazy from cryptography import x509
+lazy from cryptography.exceptions import UnsupportedAlgorithm
+lazy from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
+lazy from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKeyTypes
 
 from smartgw_hosts.protocol.identity import KeyRefused, PublicKey
-
-if TYPE_CHECKING:
-    from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKeyTypes
 
 
 def peer_public_key(tls: ssl.SSLObject | ssl.SSLSocket) -> PublicKey | None:
     """Return the peer's public key, or None if it is not a usable Ed25519 key."""
-    from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
-
     key = _certificate_key(tls)
     if not isinstance(key, Ed25519PublicKey):
         return None
@@ -28,9 +27,6 @@ def peer_public_key(tls: ssl.SSLObject | ssl.SSLSocket) -> PublicKey | None:
 
 def _certificate_key(tls: ssl.SSLObject | ssl.SSLSocket) -> CertificatePublicKeyTypes | None:
     """Return the peer's key, or None if it is unreadable or TLS has failed since the handshake."""
-    from cryptography import x509
-    from cryptography.exceptions import UnsupportedAlgorithm
-
     try:
         certificate = tls.getpeercert(binary_form=True) or b""
         return x509.load_der_x509_certificate(certificate).public_key()

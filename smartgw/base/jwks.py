@@ -12,6 +12,7 @@ from typing import Final
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
+lazy import jwt
 
 from smartgw_hosts.protocol.identity import PublicKey, decode64
 from smartgw_hosts.protocol.strict_json import parse_object
@@ -54,9 +55,6 @@ class IssuerKey:
         if isinstance(self.public_key, Ed25519PublicKey):
             self.public_key.verify(signature, signed)
             return
-        # PyJWT uses 2 MB of memory, so workers import it only when they need it.
-        import jwt
-
         if not jwt.get_algorithm_by_name(algorithm).verify(signed, self.public_key, signature):
             raise InvalidSignature
 

@@ -5,6 +5,9 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple, Self
 from urllib.parse import quote
 
+# A bare installation lacks it, and its commands must still load.
+lazy import idna
+
 MAX_PASTED: Final = 2000
 """The length of a search text, which has room for a URL with its query."""
 _SCHEMES: Final = {"": "", "http": "http", "https": "https", "ws": "http", "wss": "https"}
@@ -64,8 +67,6 @@ def _ascii_host(host: str) -> str:
     host.encode()  # raises a clearer error for invalid Unicode
     if host.isascii():
         return host
-    import idna  # A bare installation lacks it, and its commands must still load.
-
     name, colon, port = host.partition(":")
     try:
         return idna.encode(name, uts46=True).decode() + colon + port

@@ -5,6 +5,7 @@ import json
 import sys
 from contextlib import closing, suppress
 from urllib.parse import urlsplit
+lazy from http.client import HTTPConnection, HTTPException
 
 from smartgw.cli.backup import CONFIG_OPTIONS, config_path, load_settings, with_nats
 from smartgw.client.output import print_result, report
@@ -69,8 +70,6 @@ def _defers_sync(server: str) -> bool:
 
     NATS reveals this only to its system account and on its optional monitoring port.
     """
-    from http.client import HTTPConnection, HTTPException
-
     url = urlsplit(server)
     with (
         suppress(OSError, HTTPException, ValueError, LookupError, TypeError, AttributeError),

@@ -5,6 +5,8 @@ import re
 from itertools import islice
 from typing import Any, Final
 
+lazy import shtab
+
 from smartgw.cli.main import make_parser
 from smartgw.client.client import GATEWAY_OPTIONS, MAX_NAMES, ApiClient, connect
 from smartgw.client.errors import CommandError
@@ -38,8 +40,6 @@ def run(args: argparse.Namespace) -> int:
 
 def script(shell: str) -> str:
     """Return the completion script. Commands whose extras are not installed get no options."""
-    import shtab
-
     root = make_parser()
     completers = {metavar: _id_completer(kind) for metavar, kind in _KINDS.items()}
     completers |= {"FILE": shtab.FILE, "PATH": shtab.FILE, "DIR": shtab.DIRECTORY}

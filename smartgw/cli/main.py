@@ -11,18 +11,16 @@ import sys
 from collections.abc import Sequence
 from enum import Enum
 from functools import partial
-from typing import TYPE_CHECKING, NamedTuple, cast
+from typing import NamedTuple, cast
+lazy from pathlib import Path
 
 from smartgw.base.build.extras import install_command
 from smartgw.client.errors import CommandError, explain_uncaught
 from smartgw.client.output import print_error
 from smartgw.client.parser import Command, Parser
 from smartgw_hosts import system
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from smartgw.settings.gateway import Settings
+lazy from smartgw.cli.config import load_config
+lazy from smartgw.settings.gateway import Settings
 
 
 class Group(Enum):
@@ -444,8 +442,6 @@ def _load_config(path: Path | None) -> Settings:
 
     The command cannot do so itself, because features may not import each other.
     """
-    from smartgw.cli.config import load_config
-
     return load_config(path, os.environ)
 
 

@@ -9,7 +9,8 @@ import signal
 import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
+
+lazy import uvloop
 
 from smartgw.base.os import notify
 from smartgw.client.errors import CommandError
@@ -17,12 +18,12 @@ from smartgw.client.parser import Command, argument
 from smartgw.client.process import cancel_on_signal, log_to_stderr, rate_limit_loop_errors
 from smartgw_hosts.system import on_shutdown_signal, raise_open_file_limit
 from smartgw_hosts.tasks import spawn
-
-if TYPE_CHECKING:
-    from smartgw.app import SmartGateway
-    from smartgw.settings.gateway import Settings
-    from smartgw.transport.listeners import ListeningSocket
-
+lazy from smartgw.app import SmartGateway
+lazy from smartgw.base.os.memory import use_one_arena
+lazy from smartgw.cli.config import load_config
+lazy from smartgw.settings.gateway import Settings
+lazy from smartgw.settings.load import ConfigError
+lazy from smartgw.transport.listeners import ListeningSocket, activated_sockets
 
 EXAMPLES = """\
 The file describes this machine, and SMARTGW_* environment variables override it. Validate it with
@@ -47,13 +48,6 @@ def run(args: argparse.Namespace) -> int:
     early_sighups: list[int] = []
     signal.signal(signal.SIGHUP, lambda number, _: early_sighups.append(number))
     gc.disable()  # imports leave little garbage, and `tune_for_traffic` enables it again
-    import uvloop
-
-    from smartgw.base.os.memory import use_one_arena
-    from smartgw.cli.config import load_config
-    from smartgw.settings.load import ConfigError
-    from smartgw.transport.listeners import activated_sockets
-
     env = dict(os.environ)
     if args.workers is not None:
         env["SMARTGW_PROCESSES__WORKERS"] = args.workers
@@ -107,8 +101,6 @@ async def _serve(
     Raises:
         OSError: A listener or file cannot be opened.
     """
-    from smartgw.app import SmartGateway
-
     cancel_on_signal()
     rate_limit_loop_errors(_log)
     gateway = SmartGateway(
@@ -155,8 +147,6 @@ async def _drain(gateway: SmartGateway, number: int) -> None:
 
 
 async def _reload(gateway: SmartGateway, read_settings: Callable[[], Settings]) -> None:
-    from smartgw.settings.load import ConfigError
-
     try:
         # Read the files in a thread, so that traffic is not blocked.
         await gateway.reload(await asyncio.to_thread(read_settings))

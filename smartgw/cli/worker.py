@@ -5,10 +5,15 @@ import logging
 import socket
 import sys
 
+lazy import uvloop
+
 from smartgw.client.errors import CommandError
 from smartgw.client.parser import Command, argument
 from smartgw.client.process import log_to_stderr, rate_limit_loop_errors
 from smartgw_hosts.system import raise_open_file_limit
+lazy from smartgw.base.os.memory import use_one_arena
+lazy from smartgw.base.os.parent import exit_with_parent
+lazy from smartgw.proxy.worker.main import Worker, inherit_socket
 
 LISTENERS = {
     "http": "HTTP listener",
@@ -21,12 +26,6 @@ LISTENERS = {
 
 
 def run(args: argparse.Namespace) -> int:
-    import uvloop
-
-    from smartgw.base.os.memory import use_one_arena
-    from smartgw.base.os.parent import exit_with_parent
-    from smartgw.proxy.worker.main import Worker, inherit_socket
-
     if not exit_with_parent(args.parent):
         raise CommandError(
             "the parent process has exited; workers must be started by `smartgw serve`"

@@ -1,10 +1,8 @@
 """The exception that makes a command fail, and the words for a file that it cannot use."""
 
 import errno
-from typing import TYPE_CHECKING, Final
-
-if TYPE_CHECKING:
-    from pathlib import Path
+from typing import Final
+lazy from pathlib import Path
 
 DISK_FULL: Final = (errno.ENOSPC, errno.EDQUOT)
 _ADVICE: Final[dict[int | None, str]] = {

@@ -21,6 +21,9 @@ from smartgw.client.errors import CommandError
 from smartgw_hosts import system
 from smartgw_hosts.text import read_text
 
+# These need Linux.
+lazy from smartgw.base.os import locks, scratch
+
 CONFIG_VARIABLE = "SMARTGW_CONFIG"
 LISTEN_VARIABLE = "SMARTGW_LISTEN__INTERNAL"
 DIRECTORY_VARIABLE = "SMARTGW_DIR"
@@ -72,8 +75,6 @@ def demo_machine(explicit: Path | None) -> Path | None:
     """
     if not system.IS_LINUX or (explicit is None and is_named_by_environment()):
         return None
-    from smartgw.base.os import locks  # needs Linux
-
     folder = explicit or DEMO_FOLDER
     try:
         if not locks.is_locked(folder / DEMO_LOCK):
@@ -166,8 +167,6 @@ def is_named_by_environment() -> bool:
 
 def _running_gateways() -> dict[str, str]:
     """Map the address of each of the current user's running gateways to its installation."""
-    from smartgw.base.os import scratch  # needs Linux
-
     installations = {}
     for folder in scratch.folders_in_use(credentials.current_user_ids()):
         try:

@@ -18,7 +18,7 @@ import struct
 import time
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
 
 from smartgw.control.api.services import ApiServices
 from smartgw.proxy.worker.drain import DrainStep
@@ -29,10 +29,7 @@ from smartgw.state.kinds import describe_key
 from smartgw.state.settings import SETTINGS_KEY, stored_settings
 from smartgw.transport.listeners import Listeners, ListeningSocket, acquire
 from smartgw_hosts.tasks import cancel_and_wait
-
-if TYPE_CHECKING:
-    from smartgw.control.api.server import ApiListeners
-
+lazy from smartgw.control.api.server import ApiListeners
 
 _LENGTH_PREFIX = struct.Struct("!I")
 _MAX_BYTES = 16 << 20

@@ -9,6 +9,9 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from smartgw.telemetry.metrics import Family
 from smartgw.telemetry.problem import Finding
+lazy from smartgw.routing.clusters.view import ClusterView
+lazy from smartgw.state.config_state import ConfigState
+lazy from smartgw.state.quorum import LostQuorum
 
 if TYPE_CHECKING:
     import asyncio
@@ -22,10 +25,7 @@ if TYPE_CHECKING:
     from smartgw.control.sync.applier import ChangeApplier
     from smartgw.control.workers.data_plane import DataPlane
     from smartgw.proxy.worker.drain import DrainController
-    from smartgw.routing.clusters.view import ClusterView
     from smartgw.settings.gateway import Settings
-    from smartgw.state.config_state import ConfigState
-    from smartgw.state.quorum import LostQuorum
     from smartgw.state.service import SyncedState
     from smartgw.state.store import JetStreamStore
     from smartgw.transport.listeners import Listeners

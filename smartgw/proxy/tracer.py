@@ -5,15 +5,13 @@ import logging
 import os
 import random
 from collections import deque
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from smartgw.proxy.log_line import Entry
 from smartgw.proxy.trace_environment import ignored_variables
 from smartgw.telemetry.traces import Trace, parse_traceparent
-
-if TYPE_CHECKING:
-    from smartgw.proxy.trace_exporter import TraceExporter
-    from smartgw.settings.gateway import Settings
+lazy from smartgw.proxy.trace_exporter import TraceExporter
+lazy from smartgw.settings.gateway import Settings
 
 MAX_EARLY_TRACES: Final = 512
 """Maximum requests that are kept while the exporter loads. The oldest are dropped."""
@@ -85,6 +83,4 @@ class Tracer:
             exporter.add(*self._early.popleft())
 
     def _create_exporter(self) -> TraceExporter:
-        from smartgw.proxy.trace_exporter import TraceExporter
-
         return TraceExporter(self._resource)

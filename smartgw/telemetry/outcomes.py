@@ -1,12 +1,10 @@
 """Classifies each request into one of a fixed set of outcomes."""
 
 from enum import StrEnum
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from smartgw.base.errors import Reason
-
-if TYPE_CHECKING:
-    from smartgw.telemetry.counters import Counters
+lazy from smartgw.telemetry.counters import Counters
 
 
 class RequestOutcome(StrEnum):

@@ -10,6 +10,7 @@ from smartgw.settings.gateway import Settings
 from smartgw.settings.values import split_host_port
 from smartgw_hosts.protocol.addresses import format_authority
 from smartgw_hosts.system import limit_unsent
+lazy from smartgw_dns.server import bind
 
 _FIRST_FD = 3  # SD_LISTEN_FDS_START
 HTTP, HTTPS, PEERS, EDGE = "http", "https", "peers", "edge"
@@ -199,9 +200,6 @@ def _reuse_or_bind(
 def _reuse_or_bind_dns(
     unused: dict[tuple[str, str], ListeningSocket], address: str
 ) -> list[ListeningSocket]:
-    # Imported lazily, because workers do not need it.
-    from smartgw_dns.server import bind
-
     names = (DNS_UDP, DNS_TCP)
     if all((name, address) in unused for name in names):
         return [unused.pop((name, address)) for name in names]

@@ -8,16 +8,14 @@ import os
 from dataclasses import dataclass
 from enum import StrEnum
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from smartgw.base.capacity import CapacityLimit
 from smartgw.base.fair_share import connection_limits
 from smartgw.base.os import descriptors, memory, resources
 from smartgw_hosts.tunnel.windows import GROWTH_BUDGET_BYTES
-
-if TYPE_CHECKING:
-    from smartgw.settings.gateway import Settings
-    from smartgw.settings.sections.limits import LimitsConfig
+lazy from smartgw.settings.gateway import Settings
+lazy from smartgw.settings.sections.limits import LimitsConfig
 
 _SUPERVISOR_VARIABLE: Final = "SMARTGW_DIR"
 """The supervisor sets this variable for the gateway that it starts."""

@@ -7,7 +7,13 @@ import asyncio
 import datetime
 import ssl
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, cast
+from typing import cast
+
+lazy from cryptography import x509
+lazy from cryptography.hazmat.primitives import hashes, serialization
+lazy from cryptography.hazmat.primitives.asymmetric import ec
+lazy from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePrivateKey
+lazy from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from smartgw.transport.downstream.certificates import ServerTls, load_pem
 from smartgw.transport.downstream.http1_server import Http1Downstream
@@ -15,10 +21,6 @@ from smartgw.transport.downstream.listener import Listener
 from smartgw.transport.downstream.tls_server import PeerHandshakes, TlsTransport
 from smartgw_hosts.key_exchange import CHEAP_GROUPS
 from smartgw_hosts.protocol.identity import Identity
-
-if TYPE_CHECKING:
-    from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePrivateKey
-    from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 # RFC 5280 4.1.2.5: the dates of a certificate that never expires. Peers check only the key.
 _NOT_BEFORE = datetime.datetime(2000, 1, 1, tzinfo=datetime.UTC)
@@ -51,25 +53,16 @@ class ClusterTls:
 
 def placeholder_pem() -> bytes:
     """Return a certificate that proves nothing, with a type of key that every client supports."""
-    from cryptography.hazmat.primitives.asymmetric import ec
-
     return _self_signed(ec.generate_private_key(ec.SECP256R1()), "smartgw.invalid")
 
 
 def _pem(identity: Identity, cluster: str) -> bytes:
-    from cryptography.hazmat.primitives import serialization
-    from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
-
     key = serialization.load_der_private_key(identity.pkcs8(), None)
     assert isinstance(key, Ed25519PrivateKey)
     return _self_signed(key, cluster)
 
 
 def _self_signed(key: Ed25519PrivateKey | EllipticCurvePrivateKey, common_name: str) -> bytes:
-    from cryptography import x509
-    from cryptography.hazmat.primitives import hashes, serialization
-    from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
-
     name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, common_name)])
     certificate = (
         x509.CertificateBuilder()

@@ -10,6 +10,7 @@ from smartgw_hosts.deploy.app_check import CheckResult, check_app
 from smartgw_hosts.deploy.verdict import decide
 from smartgw_hosts.sidecar.provider import Provider
 from smartgw_hosts.sidecar.upstream import AppPool
+lazy from smartgw_hosts.deploy.comparison import compare
 
 DEPLOY_TIMEOUT: Final = 60.0
 _CHECK_SECONDS: Final = 0.25
@@ -61,9 +62,6 @@ async def _require_health(new: AppPool, timeout: float, say: Callable[[str], Non
 async def _require_good_answers(
     old: AppPool | None, new: AppPool, checks: Checks, say: Callable[[str], None]
 ) -> None:
-    # Imported lazily, so that a host loads the HTML parser only for a deploy.
-    from smartgw_hosts.deploy.comparison import compare
-
     provider = new.provider
     assert provider is not None
     has_health_check = provider.check is not None

@@ -16,6 +16,9 @@ from smartgw_hosts.sidecar.provider import Provider
 from smartgw_hosts.sidecar.upstream import AppPool
 from smartgw_hosts.tasks import wait_at_most
 
+# A direct host runs without the HTTP/2 library.
+lazy from smartgw_hosts.http import http2_library
+
 _MAX_REDIRECTS: Final = 10
 """A longer chain counts as a loop, also if its URL changes each time."""
 _MAX_LOCATION: Final = 2_048
@@ -138,9 +141,6 @@ async def _send_http1(pool: AppPool, head: bytes) -> Answer:
 
 async def _send_http2(pool: AppPool, head: bytes) -> Answer:
     """Return the answer as soon as the response's headers have arrived."""
-    # Imported lazily, because a direct host runs without the HTTP/2 library.
-    from smartgw_hosts.http import http2_library
-
     session = http2_library.Connection(http2_library.Role.CLIENT)
     session.initiate_connection()
     session.send_request(_http2_headers(head, has_tls=pool.tls is not None), end_stream=True)

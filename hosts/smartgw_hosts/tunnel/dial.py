@@ -8,6 +8,7 @@ import ssl
 from collections.abc import Sequence
 from typing import Final, NamedTuple, cast
 from urllib.parse import unquote, urlsplit
+lazy from urllib.request import getproxies, proxy_bypass
 
 from smartgw_hosts import pinned_tls
 from smartgw_hosts.http.heads import (
@@ -294,9 +295,6 @@ class _ForwardProxy(NamedTuple):
 
 def _proxy_for(url: Address) -> _ForwardProxy | None:
     """Return the proxy that the environment names for a URL (`HTTPS_PROXY`, `NO_PROXY`)."""
-    # Imported lazily, because it is slow to import.
-    from urllib.request import getproxies, proxy_bypass
-
     proxy_url = getproxies().get("https")
     if url.scheme != "https" or not proxy_url or proxy_bypass(url.host):
         return None

@@ -23,6 +23,9 @@ from smartgw.base.build import native
 from smartgw.base.build.extras import build_tools_command, install_command, is_system_python
 from smartgw.base.os.resources import has_memory_to_compile
 
+# Building a wheel also imports this module on Windows.
+lazy from smartgw.base.os.scratch import ScratchFolder
+
 _MYPYC_SCRIPT = """
 import gc, json, sys
 
@@ -144,9 +147,6 @@ def build(out: Path, show: Callable[[str], None] = lambda progress: None) -> Non
         raise CompileError(problem)
     if not (find_spec("mypyc") and find_spec("setuptools")):
         raise CompileError(f"mypy or setuptools is missing; run: {install_command('native')}")
-    # Imported late, because building a wheel also imports this module on Windows.
-    from smartgw.base.os.scratch import ScratchFolder
-
     with ScratchFolder() as scratch:
         work_dir = scratch.path
         _run(

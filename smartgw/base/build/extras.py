@@ -6,6 +6,11 @@ import shutil
 import subprocess
 import sys
 from pathlib import Path
+lazy from importlib import metadata
+lazy from urllib.parse import urlsplit
+lazy from urllib.request import url2pathname
+
+lazy from smartgw.base.build.installer import BUNDLE
 
 _HOST_EXTRAS = {"tunnel", "containers", "kubernetes", "terminal"}
 
@@ -17,9 +22,6 @@ def role_for(extras: str) -> str:
 
 def installed_role() -> str | None:
     """Return the role that the installer created this environment for, or None if it did not."""
-    # Every command imports this module, and the installer is slow to load.
-    from smartgw.base.build.installer import BUNDLE
-
     environment = Path(sys.prefix)
     return environment.name.rpartition("-")[2] if (environment / BUNDLE).is_dir() else None
 
@@ -54,11 +56,6 @@ def _pip_command(extras: str) -> list[str] | None:
 
     It names that path, because anyone could own the project's name on a public index.
     """
-    # Every command imports this module, and these are slow to load.
-    from importlib import metadata
-    from urllib.parse import urlsplit
-    from urllib.request import url2pathname
-
     if installed_role() is not None:
         return None
     try:

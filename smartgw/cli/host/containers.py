@@ -6,7 +6,7 @@ import re
 from collections.abc import AsyncGenerator
 from functools import partial
 from ipaddress import ip_network
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from smartgw.base.build.extras import install_command
 from smartgw.cli.host import token, tunnel
@@ -19,18 +19,19 @@ from smartgw_hosts.deploy.app_check import CheckResult
 from smartgw_hosts.protocol.enrollment import allows
 from smartgw_hosts.tasks import cancel_and_wait
 
-if TYPE_CHECKING:
-    from smartgw_hosts.containers.agent import ContainerAgent
+# These need the libraries of the `containers` extra.
+lazy from smartgw_hosts.containers.agent import ContainerAgent
+lazy from smartgw_hosts.containers.docker import DockerSource, find_engine
+lazy from smartgw_hosts.containers.image_labels import ImageLabels
+lazy from smartgw_hosts.containers.kubernetes.credentials import load_credentials
+lazy from smartgw_hosts.containers.kubernetes.namespaces import Namespaces
+lazy from smartgw_hosts.containers.kubernetes.source import KubernetesSource
 
 LIST_TIMEOUT: Final = 10.0
 """Seconds that --check waits for the source's first listing."""
 
 
-# The sources are imported lazily, because they need the libraries of the `containers` extra.
 def _docker_source(host: Host) -> Source:
-    from smartgw_hosts.containers.docker import DockerSource, find_engine
-    from smartgw_hosts.containers.image_labels import ImageLabels
-
     # The installed service has its own user, who must own the file.
     is_trial = host.options.check or host.options.install
     images = ImageLabels(host.key.with_name(f"{host.key.name}.images"), saves=not is_trial)
@@ -38,10 +39,6 @@ def _docker_source(host: Host) -> Source:
 
 
 def _kubernetes_source(host: Host) -> Source:
-    from smartgw_hosts.containers.kubernetes.credentials import load_credentials
-    from smartgw_hosts.containers.kubernetes.namespaces import Namespaces
-    from smartgw_hosts.containers.kubernetes.source import KubernetesSource
-
     options = host.options
     node = options.node or os.environ.get("NODE_NAME", "")
     if not node:
@@ -88,8 +85,6 @@ def run(host: Host) -> int:
         if host.options.check:
             return asyncio.run(print_steps(_steps(host, source, agent), as_json=host.options.json))
         if host.options.install:
-            from smartgw_hosts.containers.docker import find_engine
-
             return install(host, docker_host=find_engine(os.environ))
         tunnel.serve(host, agent, f"{host.options.source} agent {host.id}")
     return 0

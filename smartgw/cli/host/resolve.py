@@ -19,6 +19,7 @@ from smartgw_hosts.protocol.addresses import is_loopback
 from smartgw_hosts.sidecar.options import (
     expand_port,
 )
+lazy from smartgw.cli.host import login
 
 _REQUIRED_OPTIONS = ("app", "to", "cluster", "id", "key")
 
@@ -99,9 +100,6 @@ def _with_login(options: Options) -> Options:
                 "--nats"
             )
     elif options.to:
-        # Imported late, because other hosts have no use for the API client.
-        from smartgw.cli.host import login
-
         options = login.with_token(options)
     if options.install and options.policy and not options.join:
         options.usage_error("--policy needs the app's address and a login; run: smartgw login URL")

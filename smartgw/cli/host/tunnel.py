@@ -5,7 +5,6 @@ import logging
 from collections.abc import AsyncGenerator, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
-from typing import TYPE_CHECKING
 
 from smartgw.base.build.extras import install_command
 from smartgw.cli.host.access import report_started
@@ -24,9 +23,9 @@ from smartgw_hosts.tasks import cancel_and_wait, spawn
 from smartgw_hosts.text import trusting
 from smartgw_hosts.tunnel.handshake import HandshakeReason
 from smartgw_hosts.write_guard import WriteGuard
-
-if TYPE_CHECKING:
-    from smartgw_hosts.tunnel.agent import TunnelAgent, TunnelClient, TunnelOptions
+lazy from smartgw.base.os.memory import tune_for_traffic
+lazy from smartgw_hosts.tunnel.agent import Superseded, TunnelAgent, TunnelClient, TunnelOptions
+lazy from smartgw_hosts.tunnel.dial import TunnelRefused
 
 _log = logging.getLogger("smartgw.host")
 _POLL_SECONDS = 0.02
@@ -118,8 +117,6 @@ def _create_agent(host: Host) -> TunnelAgent:
 def serve(host: Host, agent: TunnelClient, name: str) -> None:
     """Run the agent until it is stopped or superseded. `name` describes it in the log."""
     if system.IS_LINUX:
-        from smartgw.base.os.memory import tune_for_traffic
-
         tune_for_traffic()
     with asyncio.Runner(loop_factory=_new_event_loop) as runner:
         runner.run(_serve(host, agent, name))
@@ -134,8 +131,6 @@ def _new_event_loop() -> asyncio.AbstractEventLoop:
 
 
 async def _serve(host: Host, agent: TunnelClient, name: str) -> None:
-    from smartgw_hosts.tunnel.agent import Superseded
-
     if host.options.insecure:
         _log.warning("--insecure: tunnel traffic without TLS can be read and modified in transit")
     cancel_on_signal()
@@ -204,8 +199,6 @@ async def check_tunnels(host: Host, agent: TunnelClient) -> AsyncGenerator[Check
 
 async def _check_tunnel(agent: TunnelClient, number: int | None, url: str) -> CheckResult:
     """Check whether a gateway accepts this host's tunnels."""
-    from smartgw_hosts.tunnel.dial import TunnelRefused
-
     try:
         await agent.attempt(number)
     except TunnelRefused as refused:

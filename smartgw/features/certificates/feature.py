@@ -8,7 +8,7 @@ from contextlib import closing
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from smartgw.control.api.operations import BoundOperation
 from smartgw.control.context import Context
@@ -38,11 +38,9 @@ from smartgw.state.nats_connection import bucket_findings
 from smartgw.telemetry.metrics import Family
 from smartgw.telemetry.problem import Finding
 from smartgw_hosts.keyfile import KeyFileError
-
-if TYPE_CHECKING:
-    from smartgw.features.certificates.remote.receiver import CertificateReceiver
-    from smartgw.features.certificates.service import CertificateService
-    from smartgw_certs.pending import PendingOrder
+lazy from smartgw.features.certificates.remote.receiver import CertificateReceiver
+lazy from smartgw.features.certificates.service import CertificateService
+lazy from smartgw_certs.pending import PendingOrder
 
 _WORKER_POLL_SECONDS: Final = 0.01
 
@@ -275,9 +273,6 @@ class CertificatesFeature(Feature):
         return not self._enabled and not settings.section(CertsConfig).files
 
     def _make_service(self) -> CertificateService:
-        # Imported lazily, because the `acme` package uses a lot of memory.
-        from smartgw.features.certificates.service import CertificateService
-
         context = self.context
         encryptor = load_encryptor(context.settings)
         shared = context.shared
@@ -305,9 +300,6 @@ class CertificatesFeature(Feature):
         if state.dir is None:
             publish_plan(SourcePlan(orders=False))
             return
-        # Imported lazily, because few gateways are remote.
-        from smartgw.features.certificates.remote.receiver import CertificateReceiver
-
         try:
             self._receiver = CertificateReceiver(
                 self.context.settings,

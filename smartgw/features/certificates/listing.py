@@ -2,7 +2,7 @@
 
 import time
 from collections.abc import Collection, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from smartgw.base.hostnames import is_wildcard
 from smartgw.features.certificates.data.records import certificate_key, hostname_from_key
@@ -15,9 +15,7 @@ from smartgw.features.certificates.served import (
 )
 from smartgw.features.certificates.supplied.records import SuppliedCertificate
 from smartgw_certs.selection import Certificate
-
-if TYPE_CHECKING:
-    from smartgw.features.certificates.acme.status import CertificateStatus
+lazy from smartgw.features.certificates.acme.status import CertificateStatus
 
 Fields = dict[str, Any]
 """Some fields of a `CertificateResource`, with times in Unix seconds."""

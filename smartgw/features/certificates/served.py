@@ -1,17 +1,16 @@
 """Tells commands, pages and statuses which certificate a handshake gets."""
 
 from collections.abc import Callable, Collection, Iterable
-from typing import TYPE_CHECKING, Literal
+from typing import Literal
 
 from smartgw.base.hostnames import is_wildcard
 from smartgw.control.context import Context
 from smartgw.features.apps.queries import name_holder, serving_app
 from smartgw.features.certificates.supplied.records import SUPPLIED_CERTIFICATES
 from smartgw_certs.selection import Certificate, rank
-
-if TYPE_CHECKING:
-    from smartgw.features.certificates.service import CertificateService
-    from smartgw_certs.trust import Trust
+lazy from smartgw.features.certificates.data.trust import trust_of
+lazy from smartgw.features.certificates.service import CertificateService
+lazy from smartgw_certs.trust import Trust
 
 Source = Literal["ordered", "uploaded", "file"]
 
@@ -82,7 +81,4 @@ def trust_in(certificate: Certificate) -> Trust | None:
     """Return who accepts an upload or a loaded file. An ordered chain needs no assessment."""
     if source_of(certificate) == "ordered" or not certificate.chain:
         return None
-    # Imported lazily, because the X.509 libraries use memory that most gateways do not need.
-    from smartgw.features.certificates.data.trust import trust_of
-
     return trust_of(certificate.chain)

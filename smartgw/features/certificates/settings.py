@@ -22,12 +22,10 @@ from smartgw.settings.values import (
     shown,
 )
 from smartgw_hosts.text import NOT_UTF8, read_text
+lazy from smartgw_certs.checks import REJECTION_HINTS, CertificateRefused, load_certificate
 
 
 def _check_certificate(path: str, table: Mapping[str, Any]) -> None:
-    # Imported lazily, because the libraries use 7 MiB and most gateways have no certificate files.
-    from smartgw_certs.checks import REJECTION_HINTS, CertificateRefused, load_certificate
-
     chain = read_text(Path(path)).encode()
     try:
         key = read_text(Path(str(table.get("key")))).encode()

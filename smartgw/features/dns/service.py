@@ -11,7 +11,7 @@ import secrets
 import time
 from collections.abc import Iterable, Iterator, Sequence
 from hashlib import blake2b
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from smartgw.base.os import descriptors
 from smartgw.base.os.executor import BackgroundExecutor
@@ -34,9 +34,7 @@ from smartgw_dns.zones.declarations import AddressSource, with_addresses
 from smartgw_dns.zones.zone import Zone, text_of
 from smartgw_hosts.protocol import addresses
 from smartgw_hosts.protocol.identity import Identity
-
-if TYPE_CHECKING:
-    from smartgw_dns.authority import NameServerClient
+lazy from smartgw_dns.authority import NameServerClient
 
 _COOKIE_CONTEXT: Final = b"smartgw/dns-cookies/v1"
 
@@ -120,8 +118,6 @@ class Nameserver:
 
     def new_client(self) -> NameServerClient:
         """Return a client for querying the name servers of any zone."""
-        from smartgw_dns.authority import NameServerClient
-
         client = NameServerClient(lambda: self.catalog, self._lookup_resolvers, self.check_address)
         self._clients.append(client)
         return client

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Mapping, Sequence
 from functools import cached_property, partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from smartgw.control.api.operations import BoundOperation
 from smartgw.control.context import Context
@@ -22,10 +22,9 @@ from smartgw.routing.clusters.view import Mode
 from smartgw.state.config_state import ConfigState, StateDiff
 from smartgw.state.service import reserved_names
 from smartgw.telemetry.problem import Finding
-
-if TYPE_CHECKING:
-    from smartgw.features.domains.service import DomainWatcher
-    from smartgw_dns.authority import NameServerClient
+lazy from smartgw.features.domains.prober import ProofProber, known_zone, query_zone
+lazy from smartgw.features.domains.service import DomainWatcher
+lazy from smartgw_dns.authority import NameServerClient
 
 
 class DomainsFeature(Feature):
@@ -90,9 +89,6 @@ class DomainsFeature(Feature):
         return [ip for ip in await self._resolver.addresses(name) if check_address(ip) is None]
 
     async def _find_zone(self, domain: str) -> str:
-        # Imported lazily, because most gateways have no custom domains.
-        from smartgw.features.domains.prober import known_zone, query_zone
-
         return known_zone(await query_zone(self._resolver, domain))
 
     async def _reaches_gateways(self, domain: str) -> bool:
@@ -107,10 +103,6 @@ class DomainsFeature(Feature):
         """Return the domain watcher, creating it on first use. None if there is no state store."""
         context = self.context
         if self.running_watcher is None and context.store is not None:
-            # Imported lazily, because most gateways have no custom domains.
-            from smartgw.features.domains.prober import ProofProber
-            from smartgw.features.domains.service import DomainWatcher
-
             settings = context.settings
             nameserver = self._dns.nameserver
             prober = ProofProber(

@@ -1,7 +1,6 @@
 """Connects the remote feature to the gateway."""
 
 from collections.abc import Collection, Iterable, Sequence
-from typing import TYPE_CHECKING
 
 from aiohttp import web
 
@@ -24,9 +23,7 @@ from smartgw.proxy.auth.jwt import Caller, Role
 from smartgw.state.config_state import ConfigState, StateDiff
 from smartgw.telemetry.problem import Finding
 from smartgw_hosts.protocol.identity import PublicKey
-
-if TYPE_CHECKING:
-    from smartgw.features.remote.service import RemoteState
+lazy from smartgw.features.remote.service import RemoteState
 
 _PUBLIC_TAGS = frozenset(("health", "discovery"))
 _INTERNAL_TAGS = _PUBLIC_TAGS | {"gateway", "hosts"}
@@ -48,10 +45,7 @@ class RemoteFeature(Feature, RemoteGateways):
         self._state: RemoteState | None = None
         self._pinned: list[tuple[PublicKey, tuple[str, ...]]] = []
         if context.settings.state.sources:
-            # Imported late, because few gateways are remote.
-            from smartgw.features.remote import service
-
-            self._state = service.RemoteState(
+            self._state = RemoteState(
                 context.settings, context.applier, on_loaded=context.readiness.update
             )
 

@@ -6,7 +6,7 @@ seconds.
 
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING, Final, cast
+from typing import Final, cast
 
 from smartgw.control.live_status import LiveState, Status
 from smartgw.features.certificates.advice import advise
@@ -22,9 +22,7 @@ from smartgw.features.domains.records import DomainClaim
 from smartgw.telemetry.status_reasons import OwnershipReason, RoutingReason
 from smartgw_dns.dns_answer import NO_PUBLIC_ADDRESS
 from smartgw_dns.public_suffixes import registered_domain
-
-if TYPE_CHECKING:
-    from smartgw_certs.trust import Trust
+lazy from smartgw_certs.trust import Trust
 
 ORDER_SECONDS: Final = 300.0
 """How long a first certificate may take before it counts as missing."""

@@ -8,7 +8,7 @@ from dataclasses import replace
 from functools import partial
 from ipaddress import ip_address, ip_network
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 from urllib.parse import urlsplit
 
 from smartgw.client.client import GATEWAY_OPTIONS, ApiClient, select_gateway
@@ -18,9 +18,15 @@ from smartgw.client.parser import Command, argument, argument_type, check_cluste
 from smartgw.client.process import cancel_on_signal, log_to_stderr
 from smartgw.kubernetes.admin_client import AdminClient, Unavailable
 from smartgw_hosts.protocol.ids import check_id, safe_repr
-
-if TYPE_CHECKING:
-    from smartgw.kubernetes.controller import Options
+lazy from smartgw.kubernetes import controller
+lazy from smartgw.kubernetes.applier import Applier
+lazy from smartgw.kubernetes.connection import connect_pinned, require_tls
+lazy from smartgw.kubernetes.controller import Options
+lazy from smartgw.kubernetes.ingress_classes import read_classes
+lazy from smartgw.kubernetes.model import TranslationSettings
+lazy from smartgw_hosts.containers.kubernetes.client import Client
+lazy from smartgw_hosts.containers.kubernetes.credentials import CredentialsError, load_credentials
+lazy from smartgw_hosts.containers.kubernetes.namespaces import Namespaces
 
 _LABEL: Final = r"[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?"
 
@@ -55,8 +61,6 @@ def _peer_address(text: str) -> tuple[str, int]:
 
 
 def _connect(args: argparse.Namespace) -> ApiClient:
-    from smartgw.kubernetes.connection import connect_pinned, require_tls
-
     endpoint = select_gateway(args)
     require_tls(endpoint.address)
     if args.peer_address is not None:
@@ -83,11 +87,6 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _options(args: argparse.Namespace) -> Options:
-    from smartgw.kubernetes.controller import Options
-    from smartgw.kubernetes.ingress_classes import read_classes
-    from smartgw.kubernetes.model import TranslationSettings
-    from smartgw_hosts.containers.kubernetes.namespaces import Namespaces
-
     tenants: dict[str, str] = {}
     for namespace, tenant in args.tenant:
         if tenants.setdefault(namespace, tenant) != tenant:
@@ -118,10 +117,6 @@ def _options(args: argparse.Namespace) -> Options:
 
 
 async def _serve(args: argparse.Namespace, api: AdminClient, options: Options) -> None:
-    from smartgw.kubernetes import controller
-    from smartgw_hosts.containers.kubernetes.client import Client
-    from smartgw_hosts.containers.kubernetes.credentials import CredentialsError, load_credentials
-
     try:
         credentials = load_credentials(args.kubeconfig)
         if args.ready_file:
@@ -137,8 +132,6 @@ async def _serve(args: argparse.Namespace, api: AdminClient, options: Options) -
 
 
 def _release(args: argparse.Namespace, api: AdminClient) -> int:
-    from smartgw.kubernetes.applier import Applier
-
     applier = Applier(api, holder=args.release)
     try:
         count = asyncio.run(applier.release())

@@ -10,6 +10,8 @@ from smartgw.client.errors import CommandError
 from smartgw.client.files import read_file
 from smartgw.client.output import print_result
 from smartgw.client.parser import JSON, Command, argument
+lazy from smartgw.kubernetes.importer.items import read_items
+lazy from smartgw.kubernetes.importer.report import report
 
 EXAMPLES = """\
 Reads Ingresses and Gateway API objects of any class, the ingress-nginx controllers and other
@@ -26,10 +28,6 @@ _MAX_ALIASED_CHARACTERS = 4 << 20
 
 
 def run(args: argparse.Namespace) -> int:
-    # Imported lazily, because the translator loads the rules engine.
-    from smartgw.kubernetes.importer.items import read_items
-    from smartgw.kubernetes.importer.report import report
-
     result = report(item for name in args.files for item in read_items(_documents(name)))
     objects = result["objects"]
     if not objects:

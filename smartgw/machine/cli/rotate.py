@@ -13,6 +13,8 @@ from smartgw.client.durations import duration_option
 from smartgw.client.errors import CommandError
 from smartgw.client.output import print_result
 from smartgw.client.parser import Command, argument
+lazy from smartgw.features.gateways.local.backup_key import BackupKey
+lazy from smartgw_hosts import keyfile
 
 if TYPE_CHECKING:
     from smartgw.client.api_types import RotationStatus
@@ -137,9 +139,6 @@ def _lines(rotations: Rotations) -> Iterator[str]:
 
 
 def _rotate_backup_key(args: argparse.Namespace, api: ApiClient) -> int:
-    from smartgw.features.gateways.local.backup_key import BackupKey
-    from smartgw_hosts import keyfile
-
     api.get(_PATH)  # create no file if the request would be refused
     try:
         if not args.key_file.exists():

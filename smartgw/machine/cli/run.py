@@ -3,16 +3,22 @@
 import argparse
 import logging
 import signal
-from typing import TYPE_CHECKING
+lazy import asyncio
 
 from smartgw.client.output import print_error, print_result
 from smartgw.client.parser import Command, argument
 from smartgw.machine.cli.options import DIR, directory_from
 from smartgw_hosts.nats_client.preload import import_nats_without_websockets
-
-if TYPE_CHECKING:
-    from smartgw.features.gateways.local.directory import MachineDirectory
-    from smartgw.machine.supervisor.main import Supervisor
+lazy from smartgw.client.process import log_to_stderr
+lazy from smartgw.features.gateways.local.directory import MachineDirectory
+lazy from smartgw.features.gateways.local.status import explain_departure
+lazy from smartgw.machine.ports import check_listen_ports
+lazy from smartgw.machine.supervisor import systemd
+lazy from smartgw.machine.supervisor.main import STEPS, Supervisor, load_machine
+lazy from smartgw.machine.supervisor.privileges import drop_privileges
+lazy from smartgw.machine.supervisor.processes import Process
+lazy from smartgw.machine.supervisor.start import check_config, check_servers
+lazy from smartgw.machine.supervisor.systemd import LEFT_EXIT_CODE, UNIT, install
 
 EXAMPLES = """\
 `smartgw init` and `smartgw join` start the supervisor for you, as smartgw.service if systemd is
@@ -36,16 +42,6 @@ def run(args: argparse.Namespace) -> int:
     # A reload that arrives during startup must not kill the process, and has nothing to do yet.
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
     import_nats_without_websockets()
-    import asyncio
-
-    from smartgw.client.process import log_to_stderr
-    from smartgw.features.gateways.local.status import explain_departure
-    from smartgw.machine.ports import check_listen_ports
-    from smartgw.machine.supervisor.main import STEPS, Supervisor, load_machine
-    from smartgw.machine.supervisor.privileges import drop_privileges
-    from smartgw.machine.supervisor.start import check_config, check_servers
-    from smartgw.machine.supervisor.systemd import LEFT_EXIT_CODE, UNIT, install
-
     directory = directory_from(args)
     if args.action == "uninstall":
         return _uninstall(args, directory)
@@ -76,7 +72,6 @@ def run(args: argparse.Namespace) -> int:
 
 async def _supervise_with_setup(supervisor: Supervisor, pid: int) -> int:
     """Supervise while a child finishes `init` or `join`. If it fails, stop with its exit code."""
-    from smartgw.machine.supervisor.processes import Process
 
     def on_setup_exit(process: Process) -> None:
         if process.code:
@@ -93,8 +88,6 @@ async def _supervise_with_setup(supervisor: Supervisor, pid: int) -> int:
 
 
 def _uninstall(args: argparse.Namespace, directory: MachineDirectory) -> int:
-    from smartgw.machine.supervisor import systemd
-
     if not systemd.is_installed(directory):
         return print_result(args, {"uninstalled": None}, f"No service runs {directory.root}.")
     systemd.remove(directory)

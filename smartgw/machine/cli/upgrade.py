@@ -17,6 +17,7 @@ from smartgw.machine.supervisor import systemd
 from smartgw.machine.supervisor.main import load_machine
 from smartgw.machine.supervisor.start import explain_missing_gateway, wait_until_ready
 from smartgw.machine.supervisor.upgrade import UpgradeRequest
+lazy from smartgw_hosts.version import own_release
 
 EXAMPLES = """\
 `./install` runs this command for you when it installs a new version. The connections are handed
@@ -67,8 +68,6 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _report(args: argparse.Namespace, *, previous: str | None) -> int:
-    from smartgw_hosts.version import own_release
-
     current = own_release()
     result = {"previous_version": previous, "version": current, "python": sys.executable}
     text = f"This machine now runs version {current} (previously {previous or 'not serving'})."

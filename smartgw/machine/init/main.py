@@ -11,6 +11,7 @@ from smartgw.features.hosts.tokens import canonical_hostname_pattern
 from smartgw.machine.cli.options import ACME_OPTIONS, FOREGROUND, MACHINE_OPTIONS
 from smartgw.machine.init.apps import AppOption, check_apps
 from smartgw_hosts.protocol.ids import check_app_id, check_id
+lazy from smartgw.machine.init.run import initialize
 
 EXAMPLES = """\
 Checks this machine, creates keys and a configuration, and starts a gateway with its own NATS and
@@ -63,8 +64,6 @@ def run(args: argparse.Namespace) -> int:
         except ValueError as error:
             args.usage_error(f"--app: {error}")
     args.foreground = args.foreground or args.token_store is not None
-    from smartgw.machine.init.run import initialize
-
     return initialize(args)
 
 

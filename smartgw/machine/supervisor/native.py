@@ -12,6 +12,7 @@ from smartgw.base.os import locks
 from smartgw.base.os.resources import has_memory_to_compile
 from smartgw.features.gateways.local.directory import MachineDirectory
 from smartgw.machine.supervisor.processes import Process
+lazy from smartgw.base.build.compiler import missing_prerequisite
 
 _log = logging.getLogger(__name__)
 
@@ -36,8 +37,6 @@ def should_compile(directory: MachineDirectory) -> bool:
         return False
     if not (find_spec("mypyc") and find_spec("setuptools")):
         return False
-    from smartgw.base.build.compiler import missing_prerequisite
-
     return missing_prerequisite() is None
 
 

@@ -20,6 +20,8 @@ from smartgw.machine.ports import check_listen_ports
 from smartgw.machine.supervisor import integrity, systemd, upgrade
 from smartgw.machine.supervisor.privileges import drop_privileges
 from smartgw.machine.supervisor.services import smartgw_command
+lazy from smartgw.settings.load import ConfigError, load
+lazy from smartgw.settings.model import settings_model
 
 START_SECONDS: Final = 120.0
 
@@ -82,10 +84,6 @@ def check_config(directory: MachineDirectory, requested: Ports | None = None) ->
     Args:
         requested: The ports that the machine is about to get.
     """
-    # Imported lazily, because the supervisor's own process does not need every feature's settings.
-    from smartgw.settings.load import ConfigError, load
-    from smartgw.settings.model import settings_model
-
     # Some of the files that the settings name exist only once the supervisor has written them.
     is_running = read_status(directory) is not None
     try:

@@ -14,6 +14,7 @@ from smartgw.features.gateways.addresses import check_address
 from smartgw.features.gateways.local.directory import MachineDirectory
 from smartgw.features.gateways.local.keys import write_if_changed
 from smartgw_hosts.files import write_atomic
+lazy from smartgw_hosts.containers.kubernetes import client, credentials
 
 Slot = Literal["agent", "gateway", "controller"]
 """The agents' token, a token for one more gateway, or the Kubernetes controller's API token.
@@ -91,9 +92,6 @@ async def _request_object(
     kind: str, name: str, patch: dict[str, object] | None = None
 ) -> dict[str, Any]:
     """Read or patch a Kubernetes object in the pod's namespace. Raises CommandError."""
-    # Imported lazily, because other supervisors need no HTTP client library.
-    from smartgw_hosts.containers.kubernetes import client, credentials
-
     method = "GET" if patch is None else "PATCH"
     try:
         namespace = (credentials.SERVICE_ACCOUNT / "namespace").read_text()

@@ -15,6 +15,7 @@ from typing import Any, Final
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import load_der_private_key
+lazy import jwt
 
 from smartgw.base.creator import Creator
 from smartgw.base.errors import Reason
@@ -375,8 +376,6 @@ def mint(
     permissions: Permissions = UNRESTRICTED,
 ) -> str:
     """Return a signed token that is valid from `now` (Unix seconds) for `ttl` seconds."""
-    import jwt
-
     key = load_der_private_key(identity.pkcs8(), None)
     assert isinstance(key, Ed25519PrivateKey)
     claims: dict[str, object] = {

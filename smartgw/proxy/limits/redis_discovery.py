@@ -11,7 +11,7 @@ import ssl
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Literal
+from typing import Literal
 
 from smartgw.base.os.exhaustion import exhausted
 from smartgw.proxy.limits.redis_connection import RedisConnection, StoreError
@@ -21,9 +21,7 @@ from smartgw.telemetry.counters import StoreFault
 from smartgw_hosts.protocol.addresses import format_authority
 from smartgw_hosts.resolver import CachingResolver
 from smartgw_hosts.text import read_text, trusting
-
-if TYPE_CHECKING:
-    from smartgw.proxy.limits.redis_client import RedisClient
+lazy from smartgw.proxy.limits.redis_client import RedisClient
 
 
 @dataclass(frozen=True, slots=True)
@@ -161,9 +159,6 @@ async def _require_primary(connection: RedisConnection) -> None:
 
 
 def _client(target: RedisTarget, dialer: _Dialer, *, authenticate: bool) -> RedisClient:
-    # Imported lazily, so that workers with a standalone server never load the redis package.
-    from smartgw.proxy.limits.redis_client import RedisClient
-
     if authenticate and target.password is not None:
         return RedisClient(dialer.dial, username=target.username, password=target.password)
     return RedisClient(dialer.dial)

@@ -5,6 +5,9 @@ import zlib
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 from weakref import finalize
+lazy from compression import zstd
+
+lazy import brotli
 
 from smartgw.base.fair_share import FairShare, can_acquire_share
 from smartgw.proxy.plugins.plugin import Outcome, Plugin, PluginOperation
@@ -41,8 +44,6 @@ class BrotliEncoder:
     """Brotli (RFC 7932)."""
 
     def __init__(self) -> None:
-        import brotli
-
         self._brotli: Any = brotli.Compressor(
             mode=brotli.MODE_TEXT, quality=_BROTLI_LEVEL, lgwin=_WINDOW_BITS
         )
@@ -58,8 +59,6 @@ class ZstdEncoder:
     """Zstandard (RFC 8878)."""
 
     def __init__(self) -> None:
-        from compression import zstd
-
         parameter = zstd.CompressionParameter
         self._zstd = zstd.ZstdCompressor(
             options={

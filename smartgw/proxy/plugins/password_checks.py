@@ -11,7 +11,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from smartgw.base.client_ip import client_ip_key
 from smartgw.base.fair_share import FairShare
@@ -22,9 +22,7 @@ from smartgw.proxy.plugins.scrypt import verify_password
 from smartgw.transport.exchange import Exchange
 from smartgw.transport.upstream.fair_queue import FairQueue
 from smartgw_hosts.tasks import cancel_and_wait, spawn
-
-if TYPE_CHECKING:
-    from smartgw.proxy.limits.shared_counters import SharedCounters
+lazy from smartgw.proxy.limits.shared_counters import SharedCounters
 
 _MAX_ADDRESSES: Final = 512
 """Maximum addresses with unfinished checks. One app can have a third of them."""

@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from smartgw.base.clock import SECOND
 from smartgw.base.table_quota import TableQuota
@@ -11,9 +11,8 @@ from smartgw.proxy.limits.span import Span
 from smartgw.proxy.limits.table import TenantTables
 from smartgw.proxy.limits.window import CHECK_FAILED
 
-if TYPE_CHECKING:
-    # The remote CLI reads rules, and has no Redis client.
-    from smartgw.proxy.limits.shared_counters import Check, SharedCounters
+# The remote CLI reads rules, and has no Redis client.
+lazy from smartgw.proxy.limits.shared_counters import Check, SharedCounters
 
 MAX_FAILURES: Final = 10
 """The wrong passwords that an address may send to one tenant's apps within `_SPAN`."""

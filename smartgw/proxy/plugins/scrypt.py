@@ -6,6 +6,8 @@ import hmac
 import re
 from typing import Final
 
+lazy import bcrypt
+
 _COST: Final = 14
 """Base-2 logarithm of the cost. One hash takes about 40 ms and 16 MiB."""
 SALT_BYTES: Final = 16
@@ -66,8 +68,6 @@ def verify_password(password: bytes, hashed: str) -> bool:
     """Return whether a password matches a hash. This is as slow as hashing it."""
     match = _HASH.match(hashed)
     if match is None:
-        import bcrypt  # Most gateways never need it.
-
         return bcrypt.checkpw(password[:_BCRYPT_BYTES], hashed.encode())
     salt, digest = (base64.b64decode(part + "=" * (-len(part) % 4)) for part in match.groups())
     return hmac.compare_digest(_scrypt(password, salt), digest)

@@ -11,7 +11,7 @@ import socket
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from smartgw.base.os import memory
 from smartgw.proxy.access_log import AccessLog
@@ -55,9 +55,9 @@ from smartgw.transport.upstream.pools import Pools
 from smartgw_hosts.http.heads import HeadLimits
 from smartgw_hosts.token_bucket import TokenBucket
 from smartgw_hosts.tunnel.handshake import REPLICA_ID_BYTES
-
-if TYPE_CHECKING:
-    from smartgw.transport.downstream.certificates import ServerCertificates
+lazy from smartgw.transport.downstream.certificates import ServerCertificates
+lazy from smartgw.transport.upstream.container_pool import create_tunnel_pool
+lazy from smartgw.transport.upstream.http2_client import Http2HostPool
 
 _SHARED_RESULTS_PER_SECOND = 50
 
@@ -485,14 +485,9 @@ class LocalDataPlane:
 def _create_pool(pools: Pools, host: HostEntry) -> HostPool:
     """Return the connection pool for a host."""
     if host.address == TUNNEL:
-        from smartgw.transport.upstream.container_pool import create_tunnel_pool
-
         return create_tunnel_pool(pools, host)
     if not host.http2:
         return HostPool(pools, host)
-    # Imported lazily, because most gateways have no HTTP/2 hosts.
-    from smartgw.transport.upstream.http2_client import Http2HostPool
-
     return Http2HostPool(pools, host)
 
 

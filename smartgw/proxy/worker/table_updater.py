@@ -8,7 +8,7 @@ import asyncio
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from smartgw.base.os import memory
 from smartgw.proxy.app_rules import platform_plugins
@@ -26,10 +26,8 @@ from smartgw.settings.keys import load_encryptor
 from smartgw.transport.downstream.listener import Listener
 from smartgw.transport.upstream.host_pool import HostPool
 from smartgw.transport.upstream.pools import Pools
-
-if TYPE_CHECKING:
-    from smartgw.transport.upstream.url_checks import UrlChecks
-    from smartgw.transport.upstream.url_pool import UrlPools
+lazy from smartgw.transport.upstream.url_checks import UrlChecks
+lazy from smartgw.transport.upstream.url_pool import UrlPools
 
 
 class UrlUpstreams:
@@ -45,8 +43,6 @@ class UrlUpstreams:
     def pools(self) -> UrlPools:
         """Return the connection pools."""
         if self._pools is None:
-            from smartgw.transport.upstream.url_pool import UrlPools
-
             self._pools = UrlPools(self._host_pools)
         return self._pools
 
@@ -94,8 +90,6 @@ class UrlUpstreams:
             if isinstance(upstream, UrlUpstream) and upstream.check
         ]
         if self._checks is None and checked:
-            from smartgw.transport.upstream.url_checks import UrlChecks
-
             self._checks = UrlChecks(self._host_pools, self.pools())
         if self._checks is not None:
             self._checks.watch(watcher, app.tenant, checked)

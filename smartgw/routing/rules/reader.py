@@ -7,6 +7,8 @@ from dataclasses import dataclass, replace
 from ipaddress import ip_network
 from typing import Final
 
+lazy from cryptography import x509
+
 from smartgw.base.client_ip import parse_client_ip
 from smartgw.routing.rules.document import (
     HOSTS,
@@ -134,9 +136,6 @@ def _option[T](
 
 def _read_ca(text: str) -> str:
     """Validate PEM certificates, rejecting other content such as keys: rules are not secret."""
-    # Imported late, because it takes 7 MiB and few rules have a CA.
-    from cryptography import x509
-
     with suppress(ValueError, x509.InvalidVersion):
         if _CERTIFICATES.fullmatch(text):
             x509.load_pem_x509_certificates(text.encode())

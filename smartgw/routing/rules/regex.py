@@ -6,6 +6,8 @@ from dataclasses import dataclass
 from itertools import takewhile
 from typing import Any, Final
 
+lazy import re2
+
 from smartgw_hosts.cache import MIB, Memo
 
 MAX_REGEXES: Final = 200
@@ -92,9 +94,6 @@ class Regex:
 
 
 def _compile(text: str) -> Any:
-    # Imported late, because few installations use regular expressions.
-    import re2
-
     if len(text.removeprefix("(?i)").encode()) > MAX_LENGTH:
         raise ValueError(f"is longer than {MAX_LENGTH} bytes; split it")
     # These classes make no sense for bytes, and each can take 10 ms to compile.
@@ -127,8 +126,6 @@ _COMPILED: Final[Memo[str, Any]] = Memo(_compile, 4 * MIB, lambda text: _MAX_MEM
 
 def _match_range(compiled: Any) -> tuple[bytes, bytes] | None:
     """Return bounds between which all matching values sort, if there are any."""
-    import re2
-
     # RE2 computes wrong bounds for a word boundary after a literal prefix, as in `^/a\b.*`.
     if rb"\b" in compiled.pattern.lower():
         return None

@@ -21,12 +21,10 @@ from smartgw.settings.values import (
     refuse,
     unique,
 )
+lazy from smartgw.base.jwks import InvalidKeySet, parse_keys
 
 
 def _key_set(value: str) -> str:
-    # Imported lazily, because workers also load the settings and most never verify tokens.
-    from smartgw.base.jwks import InvalidKeySet, parse_keys
-
     try:
         parse_keys(value.encode())
     except InvalidKeySet as error:

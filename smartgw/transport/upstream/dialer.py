@@ -13,7 +13,7 @@ import socket
 import ssl
 import time
 from collections.abc import Callable, Coroutine, Iterable, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from smartgw.base.os import descriptors
 from smartgw.base.os.exhaustion import exhausted
@@ -56,9 +56,7 @@ from smartgw_hosts.protocol.refusals import ChallengeRefusal
 from smartgw_hosts.resolver import MAX_LOOKUP_THREADS, CachingResolver
 from smartgw_hosts.segments import connect_with_small_segments
 from smartgw_hosts.verified_tls import verified_tls
-
-if TYPE_CHECKING:
-    from smartgw.settings.gateway import Settings
+lazy from smartgw.settings.gateway import Settings
 
 _RECOVERY_SECONDS = 10.0
 _MAX_ADDRESSES = 4

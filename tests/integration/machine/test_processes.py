@@ -342,6 +342,7 @@ def test_the_build_is_skipped_where_it_would_not_fit_in_memory(
     monkeypatch.setattr("smartgw.base.build.native.is_checkout", lambda: False)
     monkeypatch.setattr("smartgw.base.build.native.build_dir", lambda *_: tmp_path / "absent")
     monkeypatch.setattr("smartgw.base.build.compiler.missing_prerequisite", lambda: None)
+    monkeypatch.setattr(native, "missing_prerequisite", lambda: None)
     monkeypatch.setattr("smartgw.base.os.resources.memory", lambda: mebibytes << 20)
     assert native.should_compile(MachineDirectory(tmp_path)) is compiles
     assert bool(installation_note()) is compiles

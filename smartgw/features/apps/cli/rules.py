@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import asdict
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from smartgw.base.change_fields import CHANGE_FIELDS
 from smartgw.base.source_lines import SourceLines
@@ -20,10 +20,11 @@ from smartgw.client.output import listing, print_result
 from smartgw.client.parser import Command, argument
 from smartgw.client.wait import GUARD_FORCE, WAIT_OPTIONS, connect_for_write, print_write_result
 from smartgw_hosts.text import read_text
-
-if TYPE_CHECKING:
-    from smartgw.routing.rules.table import RouteTable
-
+lazy from smartgw.features.apps.route_analysis import outcomes, past_outcome, route_warnings
+lazy from smartgw.proxy.app_rules import read
+lazy from smartgw.routing.rules.describe import match_text, target_text
+lazy from smartgw.routing.rules.document import RulesRefused
+lazy from smartgw.routing.rules.table import RouteTable
 
 EXAMPLES = """\
 `show` prints an app's route matches in evaluation order; the first match wins. `set` replaces the
@@ -90,10 +91,6 @@ def run(args: argparse.Namespace) -> int:
 
 def _table(app: str, source: _RulesFile | Mapping[str, Any]) -> RouteTable:
     """Build the route table for a file or stored document. Raises CommandError if invalid."""
-    from smartgw.proxy.app_rules import read
-    from smartgw.routing.rules.document import RulesRefused
-    from smartgw.routing.rules.table import RouteTable
-
     try:
         if isinstance(source, _RulesFile):
             return RouteTable(app, read(source.rules))
@@ -145,8 +142,6 @@ class _RulesFile:
 
 
 def _route_lines(table: RouteTable) -> Iterator[str]:
-    from smartgw.routing.rules.describe import match_text, target_text
-
     rows = [
         (
             str(number),
@@ -167,8 +162,6 @@ def _route_lines(table: RouteTable) -> Iterator[str]:
 
 def _dry_run(args: argparse.Namespace, table: RouteTable) -> int:
     """Print how the proposed rules would change routing."""
-    from smartgw.features.apps.route_analysis import route_warnings
-
     advice = [*route_warnings(table)]
     notes = [f"note: {warning.message}" for warning in advice]
     advice_json = {"advice": [asdict(warning) for warning in advice]}
@@ -201,8 +194,6 @@ def _replay(
         The counts of the requests that would be routed differently, the number of requests with an
         uncertain outcome, and the total number of requests.
     """
-    from smartgw.features.apps.route_analysis import outcomes, past_outcome
-
     rerouted: Counter[tuple[str, str, str]] = Counter()
     uncertain = total = line_number = 0
     try:

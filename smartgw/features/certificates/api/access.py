@@ -3,7 +3,7 @@
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from smartgw.base.hostnames import canonical_hostname, canonical_pattern, is_wildcard
 from smartgw.base.permissions import Permission
@@ -26,10 +26,8 @@ from smartgw.features.domains.records import get_claim
 from smartgw.routing.app_config import AppState
 from smartgw.state.config_state import ConfigState
 from smartgw.state.interface import ChangeOwners
-
-if TYPE_CHECKING:
-    from smartgw.features.certificates.acme.status import CertificateStatus
-    from smartgw.features.certificates.service import CertificateService
+lazy from smartgw.features.certificates.acme.status import CertificateStatus
+lazy from smartgw.features.certificates.service import CertificateService
 
 
 def for_tenant(certificate: Mapping[str, Any]) -> dict[str, Any]:

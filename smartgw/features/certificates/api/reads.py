@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import replace
 from functools import partial
 from itertools import chain
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from smartgw.base import slices
 from smartgw.base.hostnames import canonical_pattern
@@ -38,9 +38,7 @@ from smartgw.features.certificates.supplied.records import (
 from smartgw.state.config_state import Stored
 from smartgw.state.lookups import BY_TENANT
 from smartgw_certs.selection import Certificate
-
-if TYPE_CHECKING:
-    from smartgw.features.certificates.acme.status import CertificateStatus
+lazy from smartgw.features.certificates.acme.status import CertificateStatus
 
 
 class _Entry(NamedTuple):

@@ -7,7 +7,6 @@ from collections.abc import Collection
 from dataclasses import replace
 from functools import partial
 from hashlib import sha256
-from typing import TYPE_CHECKING
 
 from smartgw.base.hostnames import canonical_hostname, is_wildcard, wildcard_of
 from smartgw.control.api.operations import (
@@ -52,9 +51,11 @@ from smartgw.state.interface import Conflict, warn
 from smartgw.state.kinds import Record
 from smartgw_certs.selection import Certificate
 from smartgw_hosts.protocol.ids import check_id
-
-if TYPE_CHECKING:
-    from smartgw.features.certificates.data.records import CertificateRecord
+lazy from smartgw.features.certificates.data.records import CertificateRecord
+lazy from smartgw.features.certificates.data.trust import load_roots
+lazy from smartgw.features.certificates.supplied.checks import check_certificate, check_loadable
+lazy from smartgw.features.certificates.uploads import review_upload
+lazy from smartgw_certs.checks import REJECTION_HINTS, CertificateRefused, load_upload
 
 
 class CertificateUploads(Endpoints, tag="certificates"):
@@ -94,18 +95,11 @@ class CertificateUploads(Endpoints, tag="certificates"):
         With `renew: false`, no CA is needed, and the certificate stays until you delete it. This
         requires a platform or controller token. Preconditions and `wait` apply only in this case.
         """
-        # Imported lazily, because the X.509 libraries use memory that most gateways do not need.
-        from smartgw.features.certificates.data.trust import load_roots
-
         call.require_permission()
         await load_roots()
         return await (self._upload(call, body) if body.renew else self._supply(call, body))
 
     async def _upload(self, call: ApiRequest, body: CertificateWrite) -> Reply:
-        # Imported lazily, because the X.509 libraries use memory that most gateways do not need.
-        from smartgw.features.certificates.supplied.checks import check_loadable
-        from smartgw_certs.checks import REJECTION_HINTS, CertificateRefused, load_upload
-
         if body.listener or body.labels or body.tenant or call.conditions:
             message = "must be false to use listener, labels, tenant or preconditions"
             raise BadBody(("/renew", message))
@@ -169,8 +163,6 @@ class CertificateUploads(Endpoints, tag="certificates"):
         listener: str | None = None,
     ) -> str:
         """Return a warning about an upload, or "". Raises ApiError if the upload needs `force`."""
-        from smartgw.features.certificates.uploads import review_upload
-
         review = review_upload(
             self._served,
             upload,
@@ -188,9 +180,6 @@ class CertificateUploads(Endpoints, tag="certificates"):
         return review.warning
 
     async def _supply(self, call: ApiRequest, body: CertificateWrite) -> Reply:
-        # Imported lazily, because most gateways have no supplied certificates.
-        from smartgw.features.certificates.supplied.checks import check_certificate
-
         if not self._access.may_supply(call, body.tenant):
             raise forbidden(
                 "an upload without renewal needs a platform token, or the tenant's controller"

@@ -1,15 +1,14 @@
 """Adds HTTPS to the data plane when `listen.https` is set."""
 
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from smartgw.features.certificates.data.source_plan import SourcePlan
 from smartgw.features.certificates.data.supplied import CERTIFICATES
 from smartgw.proxy.worker.data_plane import LocalDataPlane
 from smartgw.proxy.worker.topics import KeyedTopic, Stage, Topic
-
-if TYPE_CHECKING:
-    from smartgw_certs.pending import PendingOrder
+lazy from smartgw.features.certificates.data.store import Https
+lazy from smartgw_certs.pending import PendingOrder
 
 RECORDS_FILE: Final = Topic[Path]("certificate file", Stage.FIRST, in_control_process=True)
 """The file with the certificates that the gateways have ordered."""
@@ -24,9 +23,6 @@ SOURCE_PLAN: Final = Topic[SourcePlan]("certificate plan", Stage.FIRST, in_contr
 def install(plane: LocalDataPlane) -> None:
     """Add the HTTPS server and its filters."""
     if plane.settings.listen.https:
-        # Imported lazily, because the libraries use 7 MiB of memory.
-        from smartgw.features.certificates.data.store import Https
-
         https = Https(plane)
         plane.extensions.append(https)
         plane.handlers.subscribe(RECORDS_FILE, https.serve_records)

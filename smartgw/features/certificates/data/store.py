@@ -8,7 +8,6 @@ import logging
 from collections.abc import Iterable, Iterator, Mapping
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from smartgw.base.os import memory
 from smartgw.base.permissions import DEFAULT_TENANT
@@ -31,9 +30,7 @@ from smartgw_certs.pending import PendingOrder
 from smartgw_hosts.pinned_tls import HOST_PROTOCOL
 from smartgw_hosts.tasks import cancel_and_wait
 from smartgw_hosts.ticks import next_tick
-
-if TYPE_CHECKING:
-    from smartgw.features.certificates.data.cache import CertificateCache
+lazy from smartgw.features.certificates.data.cache import CertificateCache
 
 _log = logging.getLogger(__name__)
 
@@ -124,9 +121,6 @@ class Https(Extension):
 
     def serve_records(self, records: Path) -> None:
         """Serve the managed certificates stored in the given record file."""
-        # Imported lazily, because it is not needed when all certificates come from files.
-        from smartgw.features.certificates.data.cache import CertificateCache
-
         if self._managed is None or self._managed.path != records:
             if self._managed is not None:
                 self._managed.close()

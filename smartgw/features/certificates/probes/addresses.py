@@ -6,6 +6,8 @@ from collections.abc import Sequence
 from typing import Final
 
 from smartgw_hosts.resolver import CachingResolver
+lazy from smartgw_dns.authority import NameServerClient
+lazy from smartgw_dns.zones.catalog import ZoneCatalog
 
 _NO_RECORD: Final = (socket.EAI_NONAME, getattr(socket, "EAI_NODATA", socket.EAI_NONAME))
 
@@ -29,10 +31,6 @@ async def resolve_addresses(
             return await system.resolve(hostname), ""
         except OSError as error:
             return (), resolver_error(error)
-    # Imported lazily, because dnspython uses memory that most gateways do not need.
-    from smartgw_dns.authority import NameServerClient
-    from smartgw_dns.zones.catalog import ZoneCatalog
-
     # Use an empty catalog, because a probe must see what clients see, not our own zones.
     resolver = NameServerClient(ZoneCatalog, resolvers, lambda _: None)
     answers = await asyncio.gather(*(resolver.resolve(hostname, kind) for kind in ("A", "AAAA")))

@@ -3,7 +3,7 @@
 import asyncio
 import sqlite3
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from aiohttp import web
 
@@ -30,9 +30,7 @@ from smartgw.features.credentials.tokens.records import ApiToken
 from smartgw.state.disk.bundle import POLL_SECONDS
 from smartgw.telemetry.readiness import Phase
 from smartgw_hosts.protocol.identity import PublicKey
-
-if TYPE_CHECKING:
-    from smartgw.features.certificates.remote.source import CertificateIndex, CertificateSource
+lazy from smartgw.features.certificates.remote.source import CertificateIndex, CertificateSource
 
 _CHECK_SECONDS: Final = 1.0
 """How often a waiting poll checks for changed certificates."""

@@ -7,6 +7,7 @@ from smartgw.base.hostnames import ANY_HOSTNAME
 from smartgw.features.certificates.supplied.records import MAX_CHAIN_LENGTH, MAX_KEY_LENGTH
 from smartgw.transport.downstream.certificates import load_pem
 from smartgw_certs.selection import Certificate
+lazy from smartgw_certs.checks import REJECTION_HINTS, CertificateRefused, load_certificate
 
 
 def check_size(chain: str, key: str) -> None:
@@ -29,9 +30,6 @@ def check_certificate(
     Raises:
         ValueError: The certificate cannot be served. The message never includes the key.
     """
-    # Imported lazily, because the library uses 7 MiB of memory.
-    from smartgw_certs.checks import REJECTION_HINTS, CertificateRefused, load_certificate
-
     check_size(chain, key)
     if listener is None and ANY_HOSTNAME in hostnames:
         raise ValueError("only a named listener can have a default certificate; list the hostnames")

@@ -9,6 +9,12 @@ import base64
 from hashlib import sha256
 from typing import Any, Final
 
+lazy import jwt
+lazy from cryptography import x509
+lazy from cryptography.exceptions import UnsupportedAlgorithm
+lazy from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
+lazy from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
+
 PROOF_HEADER: Final = "Smartgw-Certificate"
 SKEW_SECONDS: Final = 300
 _TYPE: Final = "smartgw-certificate+jwt"
@@ -19,9 +25,6 @@ class CertificateProver:
     """Signs proofs with a PEM certificate and key. Raises ValueError if either is missing."""
 
     def __init__(self, pem: bytes) -> None:
-        from cryptography import x509
-        from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
-
         certificate = x509.load_pem_x509_certificate(pem)
         der = certificate.public_bytes(Encoding.DER)
         self._jwt_header = {"typ": _TYPE, "x5c": [base64.b64encode(der).decode()]}
@@ -30,8 +33,6 @@ class CertificateProver:
 
     def proof(self, token_digest: str, now: float) -> str:
         """Return the `PROOF_HEADER` value for a request with this token."""
-        import jwt
-
         claims = {"sub": token_digest, "iat": int(now)}
         key = jwt.Key.load(self._key, self._algorithm)
         return jwt.encode(claims, key, headers=self._jwt_header)
@@ -39,10 +40,6 @@ class CertificateProver:
 
 def verify_certificate_proof(proof: str, pinned: str, token_digest: str, now: float) -> bool:
     """Return whether a proof is recent and signed by the certificate with digest `pinned`."""
-    import jwt
-    from cryptography import x509
-    from cryptography.exceptions import UnsupportedAlgorithm
-
     try:
         header = jwt.get_unverified_header(proof)
         der = base64.b64decode(header["x5c"][0], validate=True)
@@ -62,8 +59,6 @@ def verify_certificate_proof(proof: str, pinned: str, token_digest: str, now: fl
 
 def _algorithm(key: object) -> str:
     """Choose the algorithm from the key, never from the JWT header. Raises ValueError."""
-    from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
-
     if isinstance(key, ed25519.Ed25519PublicKey):
         return "EdDSA"
     if isinstance(key, rsa.RSAPublicKey):

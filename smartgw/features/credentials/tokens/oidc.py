@@ -14,6 +14,7 @@ from typing import Any, Final
 from urllib.parse import quote_plus
 
 import aiohttp
+lazy import jwt
 
 from smartgw.base.http_client import fetch
 from smartgw.base.jwks import MAX_JWKS_BYTES, MAX_NAME, InvalidKeySet, KeySet, parse_keys
@@ -92,9 +93,6 @@ def verify_id_token(
     token: str, keys: KeySet, config: OidcConfig, *, issuer: str, nonce: str, skew: float
 ) -> Claims:
     """Return the claims of a valid ID token (OIDC Core 3.1.3.7). Raises InvalidSignIn."""
-    # PyJWT uses 2 MB of memory, so only gateways that need it import it.
-    import jwt
-
     try:
         header = jwt.get_unverified_header(token)
         key = keys.find(header.get("kid"))

@@ -5,6 +5,9 @@ import json
 import os
 import sys
 
+# The module searches the entire PATH.
+lazy import webbrowser
+
 from smartgw.client.client import GATEWAY_OPTIONS, connect
 from smartgw.client.errors import CommandError
 from smartgw.client.parser import Command, argument
@@ -46,9 +49,6 @@ def run(args: argparse.Namespace) -> int:
         link = f"{origin}/#code={code}"
     print(json.dumps({"link": link}) if args.json else link, flush=True)
     if not args.json and sys.stdout.isatty() and _has_browser():
-        # Imported lazily, because the module searches the entire PATH.
-        import webbrowser
-
         webbrowser.open(link)
     # When the SSH connection closes, stdin reaches EOF but no signal is sent.
     while args.wait and sys.stdin.buffer.read(1):

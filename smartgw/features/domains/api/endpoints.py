@@ -6,7 +6,7 @@ import shlex
 from collections.abc import Awaitable, Callable
 from dataclasses import asdict, replace
 from math import ceil
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from smartgw.base.hostnames import WILDCARD
 from smartgw.base.permissions import Permission
@@ -62,10 +62,7 @@ from smartgw.state.kinds import Record, key_of
 from smartgw.state.lookups import BY_APP, BY_TENANT, Keys
 from smartgw.state.service import reserved_names
 from smartgw_dns.public_suffixes import is_public_suffix, registered_domain
-
-if TYPE_CHECKING:
-    from smartgw.features.domains.service import DomainWatcher
-
+lazy from smartgw.features.domains.service import DomainWatcher
 
 _MAX_EXPLAINED_CLAIMS: Final = 5
 """Maximum number of claims that `explain` shows."""

@@ -7,7 +7,7 @@ import time
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence, Set
 from functools import partial
-from typing import TYPE_CHECKING, Final, cast
+from typing import Final, cast
 
 from smartgw.base.allowance import Allowance
 from smartgw.base.client_ip import client_ip_key, parse_client_ip
@@ -61,9 +61,11 @@ from smartgw_hosts.tunnel.handshake import (
     read_handshake,
 )
 from smartgw_hosts.tunnel.key_chain import CHAIN_HEADER, KeyLink, encode_chain
-
-if TYPE_CHECKING:
-    from smartgw.transport.upstream.tunnel_client import TunnelHttp2Client
+lazy from smartgw.transport.upstream.tunnel_client import (
+    ORDINARY_INVENTORY_BYTES,
+    TunnelHttp2Client,
+)
+lazy from smartgw.transport.upstream.tunnel_pool import TunnelPool
 
 REPLICAS: Final = Topic[Sequence[TunnelReplica]]("tunnel places", Stage.IMMEDIATE)
 """The processes that need tunnels."""
@@ -261,8 +263,6 @@ class Tunnels(Extension):
         """
         if not self._tunnels:
             return
-        from smartgw.transport.upstream.tunnel_client import ORDINARY_INVENTORY_BYTES
-
         now = self.pools.loop.time()
         counts = Counter(tunnel.host_id for tunnel in self._tunnels.values())
         for number, tunnel in self._tunnels.items():
@@ -443,10 +443,6 @@ class Tunnels(Extension):
     def _admit(
         self, exchange: Exchange, downstream: Http1Downstream, number: int, admitted: AdmittedTunnel
     ) -> None:
-        # Imported lazily, because most gateways have no tunneled hosts.
-        from smartgw.transport.upstream.tunnel_client import TunnelHttp2Client
-        from smartgw.transport.upstream.tunnel_pool import TunnelPool
-
         pool = self.pools.pool_for(
             HostEntry(admitted.host_id, TUNNEL, admitted.key, admitted.weight, http2=admitted.http2)
         )

@@ -4,6 +4,9 @@ import zlib
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Final, NamedTuple
+lazy from compression import zstd
+
+lazy import brotli
 
 from smartgw.features.models.data.body_reader import BadCall
 
@@ -69,8 +72,6 @@ def _decode_zlib(parts: Sequence[bytes], *, window_bits: int) -> Iterator[bytes]
 
 
 def _decode_brotli(parts: Sequence[bytes]) -> Iterator[bytes]:
-    import brotli
-
     header = parts[0][0]
     if header & 1 and 17 + (header >> 1 & 7) > _BROTLI_WINDOW_BITS:  # RFC 7932 9.1
         raise BadCall("the body is not valid Brotli with a window of at most 4 MiB")
@@ -89,8 +90,6 @@ def _decode_brotli(parts: Sequence[bytes]) -> Iterator[bytes]:
 
 
 def _decode_zstd(parts: Sequence[bytes]) -> Iterator[bytes]:
-    from compression import zstd
-
     options: dict[int, int] = {zstd.DecompressionParameter.window_log_max: _ZSTD_WINDOW_BITS}
     frames = _frames(partial(zstd.ZstdDecompressor, options=options))
     decoder = next(frames)

@@ -1,15 +1,13 @@
 """Applies each rollout's new rules to its share of callers."""
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from smartgw.base.os.executor import BackgroundExecutor
 from smartgw.proxy.worker.data_plane import LocalDataPlane
 from smartgw.proxy.worker.topics import DeferredTopic, Stage
 from smartgw.routing.canary import Canary
-
-if TYPE_CHECKING:
-    from smartgw.features.rollouts.data.split import CanaryTable
+lazy from smartgw.features.rollouts.data.split import CanaryTable, VariantChooser
 
 CANARIES: Final = DeferredTopic[Sequence[Canary]]("trials", Stage.AFTER_APPS)
 """The rollouts in progress."""
@@ -25,9 +23,6 @@ def install(plane: LocalDataPlane) -> None:
         nonlocal tables
         if not canaries and not tables:
             return
-        # Imported late, because most gateways never see a rollout.
-        from smartgw.features.rollouts.data.split import CanaryTable, VariantChooser
-
         tables = {
             canary.rollout_id: await executor.run(
                 CanaryTable, canary, routes.table, tables.get(canary.rollout_id), routes.encryptor

@@ -1,7 +1,6 @@
 """Connects the sign-in gate to a data plane."""
 
 from functools import cache, partial
-from typing import TYPE_CHECKING
 
 from smartgw.features.sign_in.data.sign_outs import SignOut
 from smartgw.features.sign_in.data.topics import (
@@ -14,9 +13,10 @@ from smartgw.features.sign_in.data.topics import (
 )
 from smartgw.proxy.worker.data_plane import LocalDataPlane
 from smartgw.proxy.worker.topics import merge_into
-
-if TYPE_CHECKING:
-    from smartgw.proxy.plugins.plugin import Plugin
+lazy from smartgw.features.sign_in.data import passwords
+lazy from smartgw.features.sign_in.data.gate import Gate
+lazy from smartgw.features.sign_in.data.sessions import Sessions
+lazy from smartgw.proxy.plugins.plugin import Plugin
 
 
 def install(plane: LocalDataPlane) -> None:
@@ -26,22 +26,15 @@ def install(plane: LocalDataPlane) -> None:
 
     @cache
     def gate() -> Plugin:
-        from smartgw.features.sign_in.data.gate import Gate
-        from smartgw.features.sign_in.data.sessions import Sessions
-
         sessions = Sessions(plane, sign_outs)
         plane.extensions.append(sessions)
         return Gate(plane.proxy, sessions)
 
     async def find_user(query: UserQuery) -> UserHash | None:
-        from smartgw.features.sign_in.data.passwords import find_user
-
-        return find_user(plane, query)
+        return passwords.find_user(plane, query)
 
     async def admits_person(query: PersonQuery) -> bool:
-        from smartgw.features.sign_in.data.passwords import admits_person
-
-        return admits_person(plane, query)
+        return passwords.admits_person(plane, query)
 
     plane.proxy.set_sign_in_gate(gate)
     plane.handlers.handle(FIND_USER, find_user)

@@ -12,7 +12,7 @@ import ssl
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
@@ -24,9 +24,7 @@ from smartgw.proxy.limits.redis_client import RedisClient, ReplyStream
 from smartgw.proxy.limits.redis_connection import StoreError
 from smartgw_hosts.servers import stop_listening
 from smartgw_hosts.tasks import cancel_and_wait
-
-if TYPE_CHECKING:
-    from smartgw.machine.supervisor.valkey.tls_listener import TlsListener
+lazy from smartgw.machine.supervisor.valkey.tls_listener import TlsListener
 
 CONNECT_SECONDS: Final = 2.0
 _SHUTDOWN_SECONDS: Final = 0.01
@@ -83,9 +81,6 @@ class Links:
         # A context cannot forget a CA. Replacing the listener keeps the established connections.
         self._listening_with = None
         if self._peer_listener is None:
-            # Imported lazily, so that a single machine does not spend memory on it.
-            from smartgw.machine.supervisor.valkey.tls_listener import TlsListener
-
             self._peer_listener = TlsListener(self._accept_peer, CONNECT_SECONDS)
         await self._peer_listener.listen(bind_address(own.address), own.ports.redis, server_context)
         self._listening_with = inputs

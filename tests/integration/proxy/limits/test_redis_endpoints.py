@@ -7,7 +7,6 @@ import logging
 import socket
 import ssl
 import struct
-import sys
 from dataclasses import replace
 from pathlib import Path
 from typing import Literal
@@ -418,7 +417,7 @@ async def test_a_client_is_closed_whenever_its_task_is_canceled(iterations: int)
 
 async def test_a_standalone_server_needs_no_redis_package(monkeypatch: pytest.MonkeyPatch) -> None:
     """Workers would otherwise pay for the package's memory."""
-    monkeypatch.setitem(sys.modules, "smartgw.proxy.limits.redis_client", None)
+    monkeypatch.setattr(redis_discovery, "RedisClient", None)
     with Valkey() as server:
         target = RedisTarget("standalone", (RedisAddress("127.0.0.1", server.port),))
         (await redis_discovery.connect(target, "c1", TIMEOUT)).close()

@@ -15,6 +15,7 @@ from smartgw.client.parser import JSON, Command, argument, argument_type
 from smartgw_hosts import keyfile
 from smartgw_hosts.files import write_atomic
 from smartgw_hosts.protocol.identity import PublicKey
+lazy from smartgw.proxy.auth.jwt import AUDIENCE, ISSUER, Role, key_set, mint
 
 EXAMPLES = """\
 `init` creates a signing key in FILE and its public key set in FILE.jwks.json, and prints the
@@ -32,8 +33,6 @@ examples:
 
 
 def run(args: argparse.Namespace) -> int:
-    from smartgw.proxy.auth.jwt import AUDIENCE, ISSUER, Role, mint
-
     issuer, audience = args.issuer or ISSUER, args.audience or AUDIENCE
     try:
         identity = keyfile.generate(args.path) if args.action == "init" else keyfile.load(args.path)
@@ -62,8 +61,6 @@ def run(args: argparse.Namespace) -> int:
 
 def _write_key_set(args: argparse.Namespace, key: PublicKey, issuer: str, audience: str) -> int:
     """Write the issuer's JWKS file, and print the command that trusts it."""
-    from smartgw.proxy.auth.jwt import key_set
-
     path = args.path.with_name(f"{args.path.name}.jwks.json")
     try:
         write_atomic(path, key_set([key]), mode=0o644)
