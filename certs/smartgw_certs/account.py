@@ -67,7 +67,7 @@ class ChallengeProof:
     answer: str
 
 
-Prove = Callable[[Sequence[ChallengeProof]], Sequence[ChallengeProof] | None]
+type Prove = Callable[[Sequence[ChallengeProof]], Sequence[ChallengeProof] | None]
 """Publishes challenge responses, and blocks until they are visible.
 
 If only some of them can be published at once, it returns the others. It is called with those after

@@ -16,7 +16,7 @@ import dns.rrset
 from smartgw_dns.zones.catalog import DS, MAX_ALIAS_STEPS, OwnedRRset, ZoneCatalog
 from smartgw_dns.zones.zone import CNAME, DNAME, SOA, MatchKind, name_of, wire_of
 
-_Rrsets = list[dns.rrset.RRset]
+type _Rrsets = list[dns.rrset.RRset]
 
 
 class Resolution:

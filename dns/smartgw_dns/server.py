@@ -38,7 +38,7 @@ _UDP_BUFFER = 4 << 20
 _IP_MTU_DISCOVER, _IPV6_MTU_DISCOVER, _PMTUDISC_OMIT = 10, 23, 5
 _PKTINFO_ROOM = socket.CMSG_SPACE(20)
 _ALL_ADDRESSES = frozenset(("0.0.0.0", "::"))
-_Ancillary = list[tuple[int, int, bytes]]
+type _Ancillary = list[tuple[int, int, bytes]]
 _log = logging.getLogger(__name__)
 
 

@@ -39,7 +39,7 @@ SLOW_SECONDS: Final = 1.0
 """An owner is considered slow when its recent lookups average longer than this."""
 STACK_BYTES: Final = 512 << 10
 
-Lookup = Callable[[str], tuple[str, ...]]
+type Lookup = Callable[[str], tuple[str, ...]]
 """A blocking function that returns a name's IP addresses or raises OSError."""
 
 

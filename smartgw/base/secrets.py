@@ -14,7 +14,7 @@ MAX_REVEALED_BYTES: Final = 1 << 20
 _IN_TEXT: Final = re.compile(rf"(?<![^ ])secret:({NAME_PATTERN})\Z")
 _IN_JSON: Final = re.compile(rf'(?<!\\")(?<=[" ])secret:({NAME_PATTERN})"(?!:)'.encode())
 
-Reveal = Callable[[str], str]
+type Reveal = Callable[[str], str]
 """Looks up a secret's value by name. Raises LookupError with the reason."""
 
 

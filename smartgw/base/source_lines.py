@@ -21,7 +21,7 @@ _TOKEN: Final = re.compile(
 )
 _MAX_DEPTH: Final = 12
 """Deeper values get the line of their ancestor, which bounds the memory for hostile input."""
-_Path = tuple[str, ...]
+type _Path = tuple[str, ...]
 
 
 class SourceLines:

@@ -78,9 +78,9 @@ ${TOKEN_FILE_VARIABLE}. Without a token, it uses the context's token or the loca
 token, which only the gateway's user and root can read. A demo ignores the token variables.
 """
 
-Body = Mapping[str, object] | bytes | None
+type Body = Mapping[str, object] | bytes | None
 """A request body: JSON, or raw bytes with a Content-Type set in the request headers."""
-Query = Mapping[str, object] | None
+type Query = Mapping[str, object] | None
 
 
 class Unreachable(CommandError):

@@ -63,7 +63,7 @@ _ATTEMPTS: Final = 3
 _EMPTIED: Final = "emptied"
 """The served digest of an unwanted site whose app cannot be deleted yet."""
 
-_Wanted = Mapping[str, DesiredApp | None]
+type _Wanted = Mapping[str, DesiredApp | None]
 
 
 class Applier:

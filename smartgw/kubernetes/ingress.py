@@ -85,7 +85,7 @@ _PREFLIGHT: Final = plugin({"respond": {"status": 204}})
 _HTTPS_REDIRECT: Final = plugin({"https_redirect": {}})
 _PROXY_HEADERS: Final = plugin({"headers": {"request": {"set": PROXY_HEADERS}}})
 
-_Place = tuple[str, Match, bool]
+type _Place = tuple[str, Match, bool]
 
 
 @dataclass(slots=True, eq=False)

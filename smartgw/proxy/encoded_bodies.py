@@ -21,7 +21,7 @@ _TURN_SECONDS: Final = 0.002
 """How long an iteration of the loop may encode new parts, and also how long it may encode backlogs.
 """
 
-Ending = Callable[[Exchange], None]
+type Ending = Callable[[Exchange], None]
 
 
 class _Backlog:

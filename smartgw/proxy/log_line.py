@@ -33,7 +33,7 @@ from smartgw_hosts.http.heads import HTTP_2, HTTP_10, HTTP_11
 from smartgw_hosts.tunnel import handshake
 
 # A plain tuple, because building a NamedTuple costs ten times as much.
-Entry = tuple[
+type Entry = tuple[
     float,  # start of the request: time.monotonic() seconds (loop.time() is the same clock)
     float,  # duration in seconds, to the last byte given to the downstream socket
     str,  # client address, after applying trusted proxy headers
@@ -63,8 +63,8 @@ Entry = tuple[
     int,  # `Exchange.retry_after`, for the recent requests; not logged
     AppRefusal | None,  # lists a request to the API under an app; neither counted nor logged
 ]
-_Text = str | None
-_SuffixKey = tuple[_Text, _Text, _Text, _Text, bytes | None, _Text, _Text, _Text, int, int]
+type _Text = str | None
+type _SuffixKey = tuple[_Text, _Text, _Text, _Text, bytes | None, _Text, _Text, _Text, int, int]
 """Host, route, upstream, reason, agent, cluster, forward, sender, attempts and status."""
 TARGET: Final = 5
 """Index of the request target, which may be the longest field of an entry."""

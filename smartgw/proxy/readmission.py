@@ -31,7 +31,7 @@ _UNAUTHORIZED: Final = CallerRefusal(Reason.UNAUTHORIZED)
 _NEW_GUARD: Final = CallerRefusal(Reason.NOT_ALLOWED, "the app's rules have changed")
 _NEW_ROUTE: Final = CallerRefusal(Reason.NOT_READY, "the route changed while the request waited")
 
-_Destinations = set[str | UpstreamUrl]
+type _Destinations = set[str | UpstreamUrl]
 """The IDs of apps, and external URLs."""
 
 

@@ -305,7 +305,7 @@ class HostPlacement:
     granted: tuple[str, ...] = ()
 
 
-HostGroups = tuple[
+type HostGroups = tuple[
     tuple[HostEntry, ...], tuple[int, ...], tuple[HostEntry, ...], tuple[HostEntry, ...]
 ]
 """The `hosts`, `shares`, `drained` and `dedicated` attributes of a virtual host."""

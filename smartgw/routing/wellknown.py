@@ -61,10 +61,10 @@ _PERCENT: Final = 0x25
 _TERMINATORS = "\0?#"
 """Characters that end the path for some hosts."""
 
-Depths = tuple[int, int] | None
+type Depths = tuple[int, int] | None
 """The minimum and maximum possible depth at a position in the path; None if unreachable."""
 
-State = tuple[Depths, Depths, Depths]
+type State = tuple[Depths, Depths, Depths]
 """The possible depths: in general, below a first segment `.well-known`, and below a reserved
 path."""
 

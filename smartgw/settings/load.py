@@ -87,11 +87,11 @@ class ConfigError(Exception):
 
 
 Key = tuple[str, ...]
-Place = tuple[str | int, ...]
+type Place = tuple[str | int, ...]
 """A key that includes the 0-based index of each table in a list, such as ("auth", "issuer", 1,
 "audience").
 """
-Fields = Mapping[Key, FieldInfo]
+type Fields = Mapping[Key, FieldInfo]
 
 
 def load(

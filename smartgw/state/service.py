@@ -27,7 +27,7 @@ RESYNC_SECONDS = 300.0
 WRITE_CHECK_SECONDS = 5.0
 """The interval between checks that a change could be stored."""
 
-NatsFactory = Callable[[Callable[[bool], None]], NatsClient]
+type NatsFactory = Callable[[Callable[[bool], None]], NatsClient]
 
 
 class StateSource(Protocol):

@@ -42,7 +42,7 @@ PAUSE_TIMEOUT: Final = 2.0
 SCAN_BATCH_SIZE, SCAN_PAUSE_SECONDS = 256, 0.001
 """The number of records to scan in one step, and the seconds to yield between steps."""
 
-OnChange = Callable[[ConfigState, StateDiff], None]
+type OnChange = Callable[[ConfigState, StateDiff], None]
 _log = logging.getLogger(__name__)
 
 

@@ -21,7 +21,7 @@ CONTENT_TYPE: Final = prometheus_client.CONTENT_TYPE_PLAIN_0_0_4
 SERIES_PER_BATCH: Final = {"counter": 200, "gauge": 200, "histogram": 15}
 """A histogram takes about a dozen lines, so each kind of batch has about 200."""
 
-_Series = tuple[Labels, float | Histogram]
+type _Series = tuple[Labels, float | Histogram]
 
 
 @dataclass(frozen=True, slots=True)

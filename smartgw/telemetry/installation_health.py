@@ -6,7 +6,7 @@ Gateways return the verdict. The CLI applies these rules only for a gateway of v
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-Overview = Mapping[str, Any]
+type Overview = Mapping[str, Any]
 """The body of `GET /api/v3/gateways`, with only the gateways that have reported."""
 
 

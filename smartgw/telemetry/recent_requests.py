@@ -129,9 +129,9 @@ def list_priority(kind: str, age: float, newer: int) -> tuple[bool, int, bool, f
     return False, newer, kind in _SUCCESSES, age
 
 
-_Key = tuple[str, str, str]
+type _Key = tuple[str, str, str]
 """A tenant, an app and a kind."""
-_Queues = dict[_Key, list[FinishedRequest]]
+type _Queues = dict[_Key, list[FinishedRequest]]
 """The most recently active queue is last.
 
 Most queues are short, and a short list takes a tenth of the memory of a deque.

@@ -48,7 +48,7 @@ _ELEMENTS: Final = re.compile(_ELEMENT + rb"(?:[ \t]*,[ \t]*" + _ELEMENT + rb")*
 _PARTS: Final = re.compile(rb"([^=;, \t]+)=(?:\"((?:[^\"\\]|\\.)*)\"|([^;, \t]+))([ \t]*,)?")
 _ESCAPED: Final = re.compile(rb"\\(.)")
 
-NotedHeaders = dict[int, bytes]
+type NotedHeaders = dict[int, bytes]
 
 
 class _NetworkSet:

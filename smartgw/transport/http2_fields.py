@@ -23,17 +23,17 @@ from smartgw_hosts.http.heads import (
 from smartgw_hosts.http.http2_library import NeverIndexedHeader
 from smartgw_hosts.tunnel.headers import METHOD_HEADER, SWITCHED_HEADER
 
-Fields = tuple[tuple[bytes, bytes], ...]
+type Fields = tuple[tuple[bytes, bytes], ...]
 
 _NeverIndexed: Final[type[bytes]] = type("_NeverIndexed", (bytes,), {})
 """A header line that must not be indexed or compressed (RFC 7541 7.1.3). It is created dynamically
 because mypyc cannot compile a subclass of bytes.
 """
-OutgoingFields = list[Any]
+type OutgoingFields = list[Any]
 """Header names and values. The type is `Any` because the library marks never-indexed headers with a
 tuple subclass, which mypyc would convert to a plain tuple.
 """
-_Received = tuple[tuple[bytes, ...], ...]
+type _Received = tuple[tuple[bytes, ...], ...]
 """`Fields`, typed so that mypyc preserves the tuple subclass of never-indexed headers."""
 
 # Hosts repeat most header lines, so converted lines are cached, up to half a megabyte.

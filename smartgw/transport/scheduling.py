@@ -30,7 +30,7 @@ class _Waiting(Protocol):
         """Do the next step of the work."""
 
 
-_Lane = dict[str, dict[_Waiting, None]]
+type _Lane = dict[str, dict[_Waiting, None]]
 """The waiting connections by address, in scheduling order."""
 
 

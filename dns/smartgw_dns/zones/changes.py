@@ -38,7 +38,7 @@ MAX_COMPARED_NAMES = 20_000
 MAX_LISTED_DIFFERENCES = 500
 # A DNAME that points to itself generates ever longer names.
 MAX_REFERRING_NAMES = 1_000
-_Leading = dict[bytes, list[tuple[bytes, int]]]
+type _Leading = dict[bytes, list[tuple[bytes, int]]]
 _HIDDEN = (MatchKind.CUT, MatchKind.DNAME)
 
 

@@ -21,7 +21,7 @@ MAX_DECLARATIONS: Final = 1_000
 
 Addresses = Mapping[int, tuple[bytes, ...]]
 """The rdata of a name's A and AAAA records, by type."""
-AddressSource = Callable[[Entry, RRset], Addresses]
+type AddressSource = Callable[[Entry, RRset], Addresses]
 """Returns the current addresses for a name and its GATEWAYS record."""
 
 

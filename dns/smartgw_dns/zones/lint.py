@@ -158,7 +158,7 @@ def _has_address(entry: Entry) -> bool:
 
 _RESOLVING_TYPES = frozenset({A, AAAA, GATEWAYS, CNAME, DNAME, NS})
 
-Shadow = tuple[str, tuple[str, ...]]
+type Shadow = tuple[str, tuple[str, ...]]
 """A label below the wildcard's domain, and the types of its records."""
 
 

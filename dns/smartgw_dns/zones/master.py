@@ -115,7 +115,7 @@ class MasterRefused(ValueError):
         return combined
 
 
-OnProgress = Callable[[int, int], None]
+type OnProgress = Callable[[int, int], None]
 """Receives the number of records so far and the bytes of their names and data. May raise."""
 
 

@@ -26,7 +26,7 @@ _SOCKET_NAME: Final = "control.sock"
 
 _log = logging.getLogger("smartgw.host")
 
-NewVersion = Callable[[Sequence[tuple[str, str]]], AppPool]
+type NewVersion = Callable[[Sequence[tuple[str, str]]], AppPool]
 """Creates the pool for the names and texts of options. Raises ValueError."""
 
 

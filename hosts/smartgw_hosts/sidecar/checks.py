@@ -16,7 +16,7 @@ HOST_REJECTIONS: Final = (400, 403, 421)
 _STATUS: Final = re.compile(rb"HTTP/1\.[01] ([1-5][0-9][0-9])[ \r]")
 _LOCAL_REDIRECT: Final = re.compile(rb"\r\nlocation: *(/(?!/)[!-~]*)\r\n", re.IGNORECASE)
 
-Dial = Callable[
+type Dial = Callable[
     [Callable[[], asyncio.StreamReaderProtocol]],
     Awaitable[tuple[asyncio.Transport, asyncio.StreamReaderProtocol]],
 ]

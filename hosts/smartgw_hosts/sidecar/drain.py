@@ -29,7 +29,7 @@ _QUESTION_SECONDS: Final = 2.0
 
 _log = logging.getLogger(__name__)
 
-SubstituteCheck = Callable[[], Awaitable[bool | None]]
+type SubstituteCheck = Callable[[], Awaitable[bool | None]]
 """Asks the gateways whether other hosts serve this host's requests. None if none of them says."""
 
 

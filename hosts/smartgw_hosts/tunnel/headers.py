@@ -20,7 +20,7 @@ from smartgw_hosts.http.heads import (
     parse_request_lines,
 )
 
-HeaderPairs = Iterable[tuple[bytes, bytes]]
+type HeaderPairs = Iterable[tuple[bytes, bytes]]
 
 METHOD_HEADER: Final = b"x-smartgw-method"
 """Carries the client's method in a CONNECT request for a non-WebSocket upgrade."""

@@ -7,8 +7,8 @@ from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-DemoInfo = Mapping[str, Any]
-Lines = list[tuple[str, str]]
+type DemoInfo = Mapping[str, Any]
+type Lines = list[tuple[str, str]]
 
 
 def introduction(

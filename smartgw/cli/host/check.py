@@ -43,7 +43,7 @@ _POLL_INTERVAL = 0.05
 _UNTRUSTED_REASONS = ("not_enrolled", "wrong_cluster", "expired_enrollment", "key_changed")
 
 
-HostFactory = Callable[[], tuple[HostAgent, Sidecar]]
+type HostFactory = Callable[[], tuple[HostAgent, Sidecar]]
 
 
 async def check(host: Host, direct: Direct, create_host: HostFactory) -> int:

@@ -72,7 +72,7 @@ class Admission:
         return contextlib.nullcontext()
 
 
-Authenticator = Callable[[web.Request], Caller | None]
+type Authenticator = Callable[[web.Request], Caller | None]
 
 
 class AccessGuard:

@@ -36,7 +36,7 @@ _SMALL_BODY_BYTES: Final = 1 << 10
 """The errors of such a body cannot reach `_MAX_VALIDATION_BYTES`, whatever its shape."""
 _MAX_ERRORS: Final = 200
 _ENCODED = re.compile("(?:[^%]|%[0-9A-Fa-f]{2})*")
-OnBytes = Callable[[int, int], None]
+type OnBytes = Callable[[int, int], None]
 """Called with the size of each request body chunk and the running total. May raise ApiError."""
 
 

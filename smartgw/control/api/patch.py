@@ -25,7 +25,7 @@ from smartgw.control.api.responses import ApiError, require_permission
 from smartgw.state.interface import StateStore
 
 _ATTEMPTS: Final = 10
-StoreProvider = Callable[[], StateStore | None]
+type StoreProvider = Callable[[], StateStore | None]
 
 
 class MergePatch(Model, extra="allow"):

@@ -40,7 +40,7 @@ class ReadCall:
     query: Any
 
 
-Read = Callable[[ReadCall], Awaitable[Reply]]
+type Read = Callable[[ReadCall], Awaitable[Reply]]
 
 
 def gateway_query(

@@ -24,7 +24,7 @@ from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.interface import ChangeRefused
 from smartgw_hosts.protocol.strict_json import parse_object
 
-LoadEncryptor = Callable[[], Encryptor | None]
+type LoadEncryptor = Callable[[], Encryptor | None]
 _ERRORS: Final = DocumentCache[str](1 << 19)
 
 

@@ -12,7 +12,7 @@ from typing import Any, Final
 from smartgw.features.apps.references import MALFORMED
 from smartgw.proxy.plugins.registry import PLUGINS
 
-_Fields = dict[str, Any]
+type _Fields = dict[str, Any]
 
 _TABLE: Final = 3_000
 _TEXT_COPIES: Final = 6

@@ -9,7 +9,7 @@ _BARE_KEY: Final = re.compile("[A-Za-z0-9_-]+")
 _MAX_LINE: Final = 100
 _MAX_DEPTH: Final = 100
 """Bounds the recursion. Deeper values, which only a Python plugin can have, stay JSON."""
-_Path = tuple[str, ...]
+type _Path = tuple[str, ...]
 """The keys that lead to a value, with "*" for an item of an inline list."""
 
 

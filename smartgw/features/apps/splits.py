@@ -10,7 +10,7 @@ from smartgw.routing.rules.describe import upstream_text
 from smartgw.routing.rules.document import HOSTS, HostSubset, Route, Rules
 from smartgw.routing.rules.weights import narrowed_upstreams
 
-HealthyHosts = Collection[tuple[str, str]] | None
+type HealthyHosts = Collection[tuple[str, str]] | None
 """The version and region of an app's healthy hosts in all clusters, or None if they are unknown."""
 WHOLE = 10_000
 """Shares are rounded to hundredths of a percent."""

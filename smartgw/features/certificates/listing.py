@@ -17,7 +17,7 @@ from smartgw.features.certificates.supplied.records import SuppliedCertificate
 from smartgw_certs.selection import Certificate
 lazy from smartgw.features.certificates.acme.status import CertificateStatus
 
-Fields = dict[str, Any]
+type Fields = dict[str, Any]
 """Some fields of a `CertificateResource`, with times in Unix seconds."""
 
 

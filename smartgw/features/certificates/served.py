@@ -12,7 +12,7 @@ lazy from smartgw.features.certificates.data.trust import trust_of
 lazy from smartgw.features.certificates.service import CertificateService
 lazy from smartgw_certs.trust import Trust
 
-Source = Literal["ordered", "uploaded", "file"]
+type Source = Literal["ordered", "uploaded", "file"]
 
 
 class ServedCertificates:

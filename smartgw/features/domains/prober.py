@@ -35,8 +35,8 @@ FETCH_TIMEOUT: Final = 5.0
 """Seconds allowed for fetching the file, including redirects."""
 _HEAD_BYTES: Final = 8_190
 
-Resolve = Callable[[str], Awaitable[tuple[str, ...]]]
-AddressCheck = Callable[[str], str | None]
+type Resolve = Callable[[str], Awaitable[tuple[str, ...]]]
+type AddressCheck = Callable[[str], str | None]
 
 
 class DestinationRefused(OSError):

@@ -210,7 +210,7 @@ class _Summary(ReportModel):
     absent: list[_AbsentGateway] = Field(max_length=MAX_ABSENT)
 
 
-_Row = dict[str, Any]
+type _Row = dict[str, Any]
 """Fields of a `Gateway`."""
 
 

@@ -18,7 +18,7 @@ from smartgw.telemetry.problem import Finding, ProblemKey, Severity, Subject, Su
 from smartgw_hosts.protocol.addresses import format_authority
 
 QUORUM = Subject(SubjectKind.NATS, "quorum")
-Targets = Mapping[str, str | None]
+type Targets = Mapping[str, str | None]
 """The lost clusters, and for each the cluster that has standbys for most of its apps, if any."""
 _NO_TARGETS: Targets = MappingProxyType({})
 _MACHINES = {1: "one machine", 2: "two machines"}

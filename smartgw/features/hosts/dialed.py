@@ -39,7 +39,7 @@ from smartgw_hosts.tunnel.inventory import ContainerEntry, ContainerProblem, spl
 
 TunnelId = tuple[str, int]
 """A replica ID and the tunnel's number within that replica."""
-GrantOf = Callable[[str], Grant]
+type GrantOf = Callable[[str], Grant]
 
 _VERIFIED: Final = "verified"
 _DRAINED: Final = "drained"

@@ -21,7 +21,7 @@ _log = logging.getLogger(__name__)
 
 RETRY_SECONDS = 0.5
 
-EnrollmentsCallback = Callable[[Sequence[Enrollment], Sequence[str]], None]
+type EnrollmentsCallback = Callable[[Sequence[Enrollment], Sequence[str]], None]
 
 
 class EnrollmentRegistry:

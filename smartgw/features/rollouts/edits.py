@@ -29,7 +29,7 @@ from smartgw.state.config_state import ConfigState
 from smartgw.state.kinds import kind_of, path_of
 from smartgw.state.parts import MAX_PART_BYTES
 
-Diff = list[dict[str, Any]]
+type Diff = list[dict[str, Any]]
 """Each changed app, policy and rules document as a `RolloutDiff`."""
 _UNWRITABLE_FIELDS: Final = ("app_id", "owner_epoch", "moving_to", "unpinning")
 _KEPT_FIELDS: Final = ("state", "owner")

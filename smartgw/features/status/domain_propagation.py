@@ -26,7 +26,7 @@ class Revisions(NamedTuple):
         return self.state >= other.state and self.certificates >= other.certificates
 
 
-Progress = Mapping[tuple[str, ...], Revisions]
+type Progress = Mapping[tuple[str, ...], Revisions]
 """What the slowest gateway has, by the tenants that it serves. No tenants means all of them."""
 
 

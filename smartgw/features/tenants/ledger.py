@@ -55,7 +55,7 @@ _APP_MEMORY_FACTOR: Final = 12
 """Apps and keys consist of short names, which take many times their size as objects."""
 _SECRET_COPIES: Final = 3
 
-PendingChanges = Callable[[ConfigState, str], Iterable[tuple[str, StateChange]]]
+type PendingChanges = Callable[[ConfigState, str], Iterable[tuple[str, StateChange]]]
 """Returns the ID and the uncommitted change of each of a tenant's rollouts."""
 
 

@@ -19,7 +19,7 @@ _RESERVED_PER_TENANT: Final = 16
 """Number of label values of each kind that are guaranteed to every tenant, regardless of other
 tenants' usage.
 """
-CallLabels = tuple[str, str, int]
+type CallLabels = tuple[str, str, int]
 """App id, caller and status."""
 
 

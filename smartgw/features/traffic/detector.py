@@ -14,7 +14,7 @@ RATE_LIMIT_QUIET_SECONDS: Final = 5.0
 """A client is no longer reported once none of its requests has been rate limited for this long."""
 MAX_APPS: Final = 100
 """The maximum number of apps that are reported, so that a check cannot stall traffic."""
-CauseOf = Callable[[str, str], str]
+type CauseOf = Callable[[str, str], str]
 
 
 class Detector:

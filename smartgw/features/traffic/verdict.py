@@ -14,7 +14,7 @@ from smartgw.base.errors import ERROR_SPECS, Reason
 from smartgw.control.api.models import Model
 from smartgw.control.live_status import Status
 
-Explanation = Mapping[str, Any]
+type Explanation = Mapping[str, Any]
 
 
 class Verdict(Model):

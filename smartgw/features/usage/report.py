@@ -24,7 +24,7 @@ _ROWS_PER_SLICE: Final = 64
 _FORMULA: Final = re.compile(r"""(?:^|(?<=[;,]))(?=[\s"]*[-=+@\uff0b\uff0d\uff1d\uff20])""")
 """The start of a formula. Spreadsheets in many locales also start a new cell at a semicolon."""
 
-Cell = str | int | Decimal | None
+type Cell = str | int | Decimal | None
 Group = tuple[str, ...]
 """The labels of a row."""
 

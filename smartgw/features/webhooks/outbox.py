@@ -25,9 +25,9 @@ SUBJECTS_PER_SLICE: Final = 50
 SUBJECTS_PER_FREEZE: Final = 500
 """After how many more subjects a growing table is excluded from garbage collection."""
 
-Send = Callable[[Event], Awaitable[Failure | None]]
+type Send = Callable[[Event], Awaitable[Failure | None]]
 """Makes one attempt to deliver an event, and returns why it failed, or None."""
-_Key = tuple[str, str]
+type _Key = tuple[str, str]
 """The name of a source, and a subject."""
 
 

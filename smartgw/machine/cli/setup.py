@@ -28,7 +28,7 @@ from smartgw.machine.supervisor.plan import MachinePlan
 from smartgw.machine.supervisor.workers import configured_workers
 from smartgw.settings.gateway import default_gateway_id
 
-Arguments = Mapping[str, tuple[object, object]]
+type Arguments = Mapping[str, tuple[object, object]]
 """By option: the value on the command line (None if omitted), and the value that is in effect."""
 
 

@@ -30,7 +30,7 @@ from smartgw_hosts.files import write_atomic
 from smartgw_hosts.protocol.addresses import check_public_ip, format_authority
 from smartgw_hosts.text import read_text
 
-Tables = dict[str, dict[str, Any]]
+type Tables = dict[str, dict[str, Any]]
 """Settings by table. The top-level settings are in the table with an empty name."""
 
 STATE_BUCKET: Final = "smartgw"

@@ -26,7 +26,7 @@ from smartgw_hosts.system import sync_path
 
 _HANDOVER_RETRY_SECONDS: Final = 15.0
 
-KeysInUse = dict[str, Any]
+type KeysInUse = dict[str, Any]
 """The response of `GET /api/v3/rotations/keys`."""
 
 

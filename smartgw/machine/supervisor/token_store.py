@@ -16,7 +16,7 @@ from smartgw.features.gateways.local.keys import write_if_changed
 from smartgw_hosts.files import write_atomic
 lazy from smartgw_hosts.containers.kubernetes import client, credentials
 
-Slot = Literal["agent", "gateway", "controller"]
+type Slot = Literal["agent", "gateway", "controller"]
 """The agents' token, a token for one more gateway, or the Kubernetes controller's API token.
 
 Agents must be able to read only theirs.

@@ -60,7 +60,7 @@ if TYPE_CHECKING:
     from smartgw.proxy.auth.token_cache import AppTokens, IssuerSource
     from smartgw.settings.sections.auth import AuthConfig, IssuerConfig
 
-Recheck = Callable[[], CallerRefusal | None]
+type Recheck = Callable[[], CallerRefusal | None]
 """Returns why the current configuration would refuse one open request, or None."""
 
 CHECK_INTERVAL_SECONDS: Final = 0.5
@@ -292,7 +292,7 @@ def _apply_key(
     )
 
 
-AuthCallback = Callable[[Exchange, CallerRefusal | None], None]
+type AuthCallback = Callable[[Exchange, CallerRefusal | None], None]
 
 _READ_METHODS: Final = frozenset((b"GET", b"HEAD"))
 _PREFIX: Final = PREFIX.encode()

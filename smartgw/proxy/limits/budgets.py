@@ -209,7 +209,7 @@ class BudgetsUnavailable:
     """
 
 
-ChargeOutcome = Charged | Refused | BudgetsUnavailable
+type ChargeOutcome = Charged | Refused | BudgetsUnavailable
 
 
 def outcome(budgets: Sequence[Budget], wait: int, results: Sequence[int]) -> Charged | Refused:

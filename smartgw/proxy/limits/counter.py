@@ -16,7 +16,7 @@ from smartgw.transport.exchange import Exchange
 
 _monotonic_ns: Final = time.monotonic_ns
 
-CallerKey = tuple[str, str, str]
+type CallerKey = tuple[str, str, str]
 
 
 def monotonic_us() -> int:
@@ -115,9 +115,9 @@ class Charge:
         return CounterOutcome.REJECTED
 
 
-OutcomeCallback = Callable[[Charge, CounterOutcome], None]
+type OutcomeCallback = Callable[[Charge, CounterOutcome], None]
 """Receives the outcome of a pending charge. It is called again if that is still `PENDING`."""
-ErrorCallback = Callable[[Exchange, Exception], None]
+type ErrorCallback = Callable[[Exchange, Exception], None]
 """Receives an unexpected error from deciding a pending charge or resuming its request."""
 
 

@@ -25,7 +25,7 @@ from smartgw.telemetry.counters import Counters
 _time_ns: Final = time.time_ns
 _FLOOR_DAYS: Final = 1_024  # see window.lua
 
-RawChargeResult = tuple[int, Sequence[int]]
+type RawChargeResult = tuple[int, Sequence[int]]
 """A raw `(wait, results)` pair for `outcome`. `wait` is `CHECK_FAILED` if the check failed."""
 
 

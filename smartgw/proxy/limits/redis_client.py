@@ -45,7 +45,7 @@ class ReplyStream(asyncio.StreamReaderProtocol):
             super().data_received(data)
 
 
-Dial = Callable[[type[ReplyStream]], Awaitable[tuple[asyncio.Transport, ReplyStream]]]
+type Dial = Callable[[type[ReplyStream]], Awaitable[tuple[asyncio.Transport, ReplyStream]]]
 """Opens and verifies a connection, like `loop.create_connection`. Raises OSError or StoreError."""
 
 

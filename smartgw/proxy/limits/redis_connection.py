@@ -101,7 +101,7 @@ class RedisBreaker:
 MAX_REPLY_BYTES: Final = 1 << 20
 """Maximum buffered reply size, over ten times the largest expected reply."""
 
-ReplyCallback = Callable[[object], None]
+type ReplyCallback = Callable[[object], None]
 
 
 class StoreError(Exception):

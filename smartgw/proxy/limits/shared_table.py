@@ -22,7 +22,7 @@ from smartgw.proxy.limits.window import NEVER
 from smartgw_hosts.cache import MIB, Cache
 
 Key = tuple[str, str, str]
-Usage = tuple[int, int, int]
+type Usage = tuple[int, int, int]
 """`(wait, used, reset)`, as computed by `Window`. `wait` may also be `SPILLED` or `LOCKED`."""
 
 SPILLED: Final = -3

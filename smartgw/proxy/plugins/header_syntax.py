@@ -14,7 +14,7 @@ from smartgw.transport.exchange import Exchange
 from smartgw_hosts.cache import MIB, Memo
 from smartgw_hosts.http.syntax import LINE_BYTES, is_token, normalize_header_name
 
-IsReserved = Callable[[bytes], bool]
+type IsReserved = Callable[[bytes], bool]
 """Returns whether the gateway manages the header with this name."""
 
 _PATTERN: Final = re.compile(r"(?![-~!])[^*^|+]*[^*^|+.]\*")

@@ -38,7 +38,7 @@ _MAX_IN_FLIGHT = 2_000
 _MAX_CONNECTIONS = 50
 """Maximum connections per tenant and service."""
 
-_Service = tuple[bool, str, int, Networks | None, str]
+type _Service = tuple[bool, str, int, Networks | None, str]
 """`(tls, host, port, allowed networks, tenant)`."""
 _CLOSED: Final = "closed the connection before its response was complete"
 _INVALID: Final = "sent an invalid HTTP response"

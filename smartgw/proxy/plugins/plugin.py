@@ -31,7 +31,7 @@ class PluginOperation:
     """Base class for I/O operations that the runner performs on a plugin's behalf."""
 
 
-ResultCallback = Callable[[Exchange, object], None]
+type ResultCallback = Callable[[Exchange, object], None]
 """Receives the result of an operation that did not finish at once."""
 
 Outcome = PluginAnswer | PluginRefusal | PluginOperation | None

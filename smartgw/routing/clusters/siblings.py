@@ -14,9 +14,9 @@ MAX_BYTES: Final = 24_000
 _DIGEST_LENGTH: Final = 8
 _MAX_CACHED: Final = 4_096
 
-_Labels = tuple[str, str, str]
+type _Labels = tuple[str, str, str]
 """A host's version, region and deployment."""
-LabeledApps = tuple[_Labels, Sequence[str]]
+type LabeledApps = tuple[_Labels, Sequence[str]]
 """A host's labels and the IDs of its apps."""
 
 

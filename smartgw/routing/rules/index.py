@@ -112,7 +112,7 @@ class _ValueSet:
         self.pieces: set[int] | None = None
 
 
-_Values = dict[bytes, _ValueSet]
+type _Values = dict[bytes, _ValueSet]
 
 
 class ReferencedNames:
@@ -534,7 +534,7 @@ def _clients_of(match: RouteMatch) -> Networks | None:
 
 
 _LITERAL_RANK: Final = -(1 << 30)
-_Rank = tuple[int, int, tuple[int, int], tuple[int, int], bool, int, int, bool]
+type _Rank = tuple[int, int, tuple[int, int], tuple[int, int], bool, int, int, bool]
 
 
 def _path_ranks(rows: list[MatchRow]) -> dict[int, int]:

@@ -37,7 +37,7 @@ from smartgw.routing.rules.relocation import Relocation, relocation_of
 from smartgw.routing.rules.table import FoundRoute, RouteMiss, RouteTable
 from smartgw_hosts.protocol import model_calls
 
-Servers = frozenset[tuple[str, str] | UpstreamUrl]
+type Servers = frozenset[tuple[str, str] | UpstreamUrl]
 """What an upstream leads to: URLs, or an app's ID with the `group` of its hosts."""
 
 _UNROUTED: Final = (Reason.NO_ROUTE, Reason.ROUTE_METHOD_NOT_ALLOWED)

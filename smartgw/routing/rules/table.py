@@ -52,7 +52,7 @@ _ANY_HOST: Final = [b""]
 _NO_VARIABLES: Final[dict[str, bytes]] = {}
 _NO_GUARDS: Final[frozenset[str]] = frozenset()
 _NO_NAMES: Final = ReferencedNames([])
-_RowsByHost = dict[bytes, list[MatchRow]]
+type _RowsByHost = dict[bytes, list[MatchRow]]
 """The rows that match a path, by hostname."""
 _STEP_COST: Final = 4
 """Work units per step in the index."""

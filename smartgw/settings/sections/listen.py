@@ -21,7 +21,7 @@ from smartgw.settings.values import (
 )
 
 ANY_ADDRESS = {"0.0.0.0", "::"}
-Addresses = tuple[str, ...] | str | None
+type Addresses = tuple[str, ...] | str | None
 
 
 def _as_tuple(addresses: Addresses) -> tuple[str, ...]:

@@ -32,7 +32,7 @@ _CIPHERS: Final = (
 _TEMPORARY: Final = Certificate(frozenset(), 0.0, 0.0)
 """Describes the placeholder during an order. It covers no hostname, so no app is served with it."""
 
-Lookup = Callable[[str], Iterable[Certificate]]
+type Lookup = Callable[[str], Iterable[Certificate]]
 
 
 class ServerTls(ssl.SSLObject):

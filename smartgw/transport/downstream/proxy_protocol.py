@@ -13,9 +13,9 @@ from typing import cast
 from smartgw.transport.client_address import remote_address
 from smartgw.transport.downstream.listener import Listener
 
-ProtocolFactory = Callable[[Listener, bytes, str | None, bool], asyncio.Protocol]
+type ProtocolFactory = Callable[[Listener, bytes, str | None, bool], asyncio.Protocol]
 """Creates the protocol that follows the header. For the arguments, see `Http1Downstream`."""
-HostProtocol = Callable[[Listener], asyncio.Protocol]
+type HostProtocol = Callable[[Listener], asyncio.Protocol]
 
 _TLS_HANDSHAKE = b"\x16"
 _V1_SIGNATURE = b"PROXY "

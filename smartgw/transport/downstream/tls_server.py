@@ -45,7 +45,7 @@ _SMALL_READ_BYTES: Final = 49_152
 _ANSWERED: Final = "+"
 """Suffix of the queue key for clients that have replied, which skip ahead of new handshakes."""
 
-_Accept = Callable[[bytes, ssl.MemoryBIO, ssl.MemoryBIO], ServerTls]
+type _Accept = Callable[[bytes, ssl.MemoryBIO, ssl.MemoryBIO], ServerTls]
 _Group = dict["TlsTransport", None]
 """Connections in order of arrival."""
 

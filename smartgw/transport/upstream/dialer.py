@@ -119,13 +119,13 @@ class HostHandshake:
 
 
 VerdictFuture = asyncio.Future[Verdict]
-Connect = Callable[[str, VerdictFuture], Coroutine[Any, Any, UpstreamConnection]]
+type Connect = Callable[[str, VerdictFuture], Coroutine[Any, Any, UpstreamConnection]]
 """Opens a connection to an IP address. The future receives the verification result."""
-AddressFilter = Callable[[Sequence[str]], Sequence[str]]
+type AddressFilter = Callable[[Sequence[str]], Sequence[str]]
 """Filters the IP addresses of a name to those that may be dialed. Raises AddressRefused if none
 remains.
 """
-SocketAddresses = frozenset[tuple[str, int]]
+type SocketAddresses = frozenset[tuple[str, int]]
 """IP addresses and ports."""
 
 

@@ -35,7 +35,7 @@ class Connection:
     host_header: str | None = None
 
 
-Backends = Mapping[str, Connection]
+type Backends = Mapping[str, Connection]
 """The listed backends by app ID."""
 
 

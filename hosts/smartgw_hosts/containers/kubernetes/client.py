@@ -15,7 +15,7 @@ from aiohttp.http import HttpProcessingError
 
 from smartgw_hosts.containers.kubernetes.credentials import Credentials
 
-Object = dict[str, Any]
+type Object = dict[str, Any]
 
 _TIMEOUT: Final = 30
 _WATCH_SECONDS: Final = (30, 60)

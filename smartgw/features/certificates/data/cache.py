@@ -30,7 +30,7 @@ _MAX_LOOKUPS: Final = 1_000
 LOOKUP_TTL_SECONDS: Final = 0.5
 """Seconds to cache a lookup. Handshakes arrive in bursts, while certificates rarely change."""
 
-_Reader = Callable[[str, int], Certificate | None]
+type _Reader = Callable[[str, int], Certificate | None]
 
 _log = logging.getLogger(__name__)
 

@@ -18,7 +18,7 @@ from smartgw.features.credentials.remote.certificate_proof import (
 from smartgw.features.credentials.tokens.records import ApiToken, digest_of, gateway_key
 from smartgw.state.config_state import ConfigState
 
-Terminators = Sequence[IPv4Network | IPv6Network]
+type Terminators = Sequence[IPv4Network | IPv6Network]
 _PEM_DELIMITERS: Final = re.compile(r"-----(?:BEGIN|END) CERTIFICATE-----|[:\s]")
 
 

@@ -26,7 +26,7 @@ MAX_SESSIONS_PER_PERSON: Final = 10
 """Each browser tab has its own session."""
 _MAX_EXPIRED_PER_SIGN_IN: Final = 10
 
-Claims = Mapping[str, Any]
+type Claims = Mapping[str, Any]
 
 
 def grant_id(issuer: str, config: OidcConfig, grant: Grant) -> str:

@@ -20,7 +20,7 @@ from smartgw.features.gateways.records import Installation, Machine
 from smartgw_hosts.files import write_atomic
 from smartgw_hosts.protocol.identity import PublicKey, decode64, encode64
 
-Notices = Mapping[str, str]
+type Notices = Mapping[str, str]
 """One machine's signatures in base64url, by `notice_id`."""
 
 MAX_NOTICES: Final = 256

@@ -36,7 +36,7 @@ LABEL_REMOVED_SECONDS: Final = 10.0
 APP_STOPPED_SECONDS: Final = 300.0
 """How long a hostname is kept when its app has no containers, as during a restart."""
 
-Write = tuple[str, str]
+type Write = tuple[str, str]
 """A hostname and its app. An empty hostname stands for the app's paths and policy."""
 
 

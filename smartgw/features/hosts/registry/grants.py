@@ -63,7 +63,7 @@ class Host:
         self.cost = 0
 
 
-Grant = Enrollment | RejectionReason
+type Grant = Enrollment | RejectionReason
 """The enrollment of a host, or why it is not trusted."""
 
 

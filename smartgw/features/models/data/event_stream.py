@@ -19,7 +19,7 @@ _EVENT_TERMINATORS: Final = (b"\n\n", b"\r\n\r\n")
 _CR: Final = 0x0D
 _LF: Final = 0x0A
 
-EventCallback = Callable[[bytes, Mapping[Path, bytes]], bool]
+type EventCallback = Callable[[bytes, Mapping[Path, bytes]], bool]
 """Receives the start of an event's data and its JSON fields. Returns whether to hide the event."""
 
 

@@ -9,7 +9,7 @@ MAX_FIELD_BYTES: Final = 16_384
 TOO_LONG: Final = b""
 """Placeholder for a value that is present but too large to capture."""
 
-Path = tuple[bytes, ...]
+type Path = tuple[bytes, ...]
 """The field names that lead to a value, outermost first."""
 
 WHITESPACE: Final = re.compile(rb"[ \t\n\r]++")

@@ -6,7 +6,7 @@ from typing import Final
 
 from smartgw.features.models.data.operations import EventStyle
 
-Clock = Callable[[], float]
+type Clock = Callable[[], float]
 
 _SCAN_BATCH_BYTES: Final = 8_192
 """Bytes to buffer before scanning. A shorter response that reports usage is never scanned."""

@@ -38,7 +38,7 @@ _MAX_FORM_TARGET_BYTES: Final = 1_000
 _MAX_HINTS: Final = 200
 _MAX_REALMS: Final = 20
 
-Redirect = tuple[str, list[str]]
+type Redirect = tuple[str, list[str]]
 """A location and Set-Cookie values."""
 _MAX_NAMES: Final = 3
 

@@ -61,7 +61,7 @@ _NOT_REPORTED: Final = ("tenant_suspended", "app_suspended", "app_retired", "fix
 """The reasons that are intentional."""
 _HOST_GONE: Final = ("no_hosts", "no_hosts_in_owner", "hosts_unreachable")
 
-_Entry = tuple[ProblemType, str]
+type _Entry = tuple[ProblemType, str]
 """A type of problem, and the ID of an app that has it."""
 
 

@@ -35,7 +35,7 @@ _DETECTED_LATE: Final = frozenset(
 )
 """A new process learns of these faults only from requests or probes, and reports `live` before."""
 
-Subject = tuple[str, str]
+type Subject = tuple[str, str]
 """An app, and one of its hostnames or "" for the whole app."""
 
 

@@ -48,7 +48,7 @@ from smartgw.telemetry.recent_requests import (
 )
 from smartgw_hosts.tunnel.inventory import split_host_id
 
-Json = dict[str, Any]
+type Json = dict[str, Any]
 Key = tuple[str, str]
 """A tenant and an app, or a cluster and a host."""
 

@@ -53,7 +53,7 @@ _HEADINGS = (
 _SAMPLED = "traffic is heavy, so this is a sample; the access log has every request"
 _WAS_SAMPLED = "some requests were left out under earlier load; the access log has every request"
 
-_Summary = tuple[str, int, str, str]
+type _Summary = tuple[str, int, str, str]
 """The request ID, status, hostname and path, which both records of a forwarded request share."""
 
 

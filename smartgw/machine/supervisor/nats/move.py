@@ -29,7 +29,7 @@ _MIN_BYTES_PER_SECOND: Final = 500_000
 _HELPER_SERVICE: Final = "nats-rescue"
 _LOOPBACK: Final = "127.0.0.1"
 
-_Snapshots = Mapping[str, Mapping[str, Any]]
+type _Snapshots = Mapping[str, Mapping[str, Any]]
 
 
 class MoveFailed(CommandError):

@@ -31,7 +31,7 @@ _SHUTDOWN_SECONDS: Final = 0.01
 """Links are aborted, except that asyncio shuts TLS down if a dial is canceled as it completes."""
 _CHUNK_BYTES: Final = 65_536
 
-_Stream = tuple[asyncio.StreamReader, asyncio.StreamWriter]
+type _Stream = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 
 class Links:

@@ -19,7 +19,7 @@ _ACCEPTED_AT_ONCE: Final = 64
 """The event loop accepts as many connections as its backlog, before any of them can be evicted."""
 _KERNEL_BACKLOG: Final = 4_096
 
-OnConnection = Callable[[asyncio.StreamReader, asyncio.StreamWriter], None]
+type OnConnection = Callable[[asyncio.StreamReader, asyncio.StreamWriter], None]
 
 
 class TlsListener:
