@@ -27,6 +27,13 @@ class BucketKind(Enum):
 
     STATE = ("", 32, 0, "probers", True)
     CERTS = ("-certs", 1, 0, "gateways", True)
+    # Besides usage (`features/usage/service.py`), this holds whatever else has to expire or is
+    # written too often for the state:
+    #   former.*            the deletions of tenants (`features/tenants/former.py`)
+    #   used.*              the last use of each credential (`control/credential_use.py`)
+    #   claimed.CODE        the single-use codes that are used up (the same module)
+    #   claimed.change.*    the change history (`features/changes/stored_history.py`)
+    #   claimed.request-*   idempotency keys (`control/api/idempotency_store.py`)
     USAGE = ("-usage", 1, 400 * 86_400, "claimed", True)
     LEASES = ("-leases", 1, 7, "", False)
     # A restored queue would report outdated states. An empty one reports the current ones.

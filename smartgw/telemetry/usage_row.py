@@ -17,6 +17,8 @@ class UsageKey(NamedTuple):
         model: empty for requests without a model.
         group: the name of the key's budget group when the call finished, or empty.
         hostname: the app's name or wildcard that the client used. Empty if it was not recorded.
+        since: in Unix seconds, when the tenant last changed, if that was on the row's day. It keeps
+            the rows of a tenant apart from those of a namesake that was deleted on that day.
     """
 
     app_id: str
@@ -25,6 +27,7 @@ class UsageKey(NamedTuple):
     tenant: str = ""
     group: str = ""
     hostname: str = ""
+    since: str = ""
 
 
 @dataclass

@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 import json
 import logging
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Collection, Sequence
 from datetime import date, timedelta
 from functools import partial
 from typing import Annotated, Any, Final, Literal
@@ -23,9 +23,11 @@ from smartgw.control.api.operations import (
 )
 from smartgw.control.api.responses import ApiError, bad_parameter, unavailable
 from smartgw.control.context import Context
+from smartgw.features.tenants.former import FormerTenants, read_former_tenants, stored_name
 from smartgw.features.usage.callers import CALLER_COLUMNS, CallerDetails
 from smartgw.features.usage.formats import UsageTable, UsageUnavailable
 from smartgw.features.usage.index import INDEXED_COLUMNS
+from smartgw.features.usage.owners import with_owners
 from smartgw.features.usage.report import (
     DIMENSIONS,
     Cell,
@@ -41,6 +43,7 @@ from smartgw.features.usage.service import (
     today,
 )
 from smartgw.features.usage.spending import SpendingTracker
+from smartgw.state.interface import StateUnavailable
 from smartgw.telemetry.usage_row import NUMBERS
 
 DEFAULT_DAYS: Final = 7
@@ -156,7 +159,9 @@ class UsageRow(UsageAmounts):
     tenant: str = Field(
         default="",
         examples=["default"],
-        description="The app's tenant at the time of the calls, or empty if it was not recorded.",
+        description="The app's tenant at the time of the calls, or empty if it was not recorded. A "
+        "deleted tenant whose name is in use again has the day of its deletion, as in "
+        "`acme~2027-01-31`.",
     )
     app_id: str = Field(default="", examples=["chat"])
     hostname: str = Field(
@@ -254,8 +259,9 @@ class UsageApi(Endpoints, tag="apps"):
     async def _report(self, call: ApiRequest, days: Sequence[date]) -> UsageReport:
         """Return the first rows, and the total of all."""
         report = UsageReport(read_group_by(call.query.group_by), MAX_ROWS)
+        former = await self._former_tenants(call)
         for batch in _batches(days):
-            await self._add(report, call, batch)
+            await self._add(report, call, batch, former)
         return report
 
     async def _csv_page(self, call: ApiRequest, days: Sequence[date], after: Group) -> UsageReport:
@@ -264,8 +270,9 @@ class UsageApi(Endpoints, tag="apps"):
         is_by_day = report.labels[0] == "day"
         if is_by_day and after:
             days = [day for day in days if day.isoformat() >= after[0]]
+        former = await self._former_tenants(call)
         for batch in _batches(days):
-            await self._add(report, call, batch)
+            await self._add(report, call, batch, former)
             if is_by_day and report.cut_after is not None:
                 break
         return report
@@ -290,7 +297,15 @@ class UsageApi(Endpoints, tag="apps"):
         async for row in report.rows():
             yield row | await callers.cells(row) if has_callers else row
 
-    async def _add(self, report: UsageReport, call: ApiRequest, days: Sequence[date]) -> None:
+    async def _former_tenants(self, call: ApiRequest) -> FormerTenants:
+        try:
+            return await read_former_tenants(self._context, _stored_names(call))
+        except StateUnavailable as error:
+            raise _try_again(error) from None
+
+    async def _add(
+        self, report: UsageReport, call: ApiRequest, days: Sequence[date], former: FormerTenants
+    ) -> None:
         """Add the matching rows of some days that the caller may see. Raises ApiError."""
         query = call.query
         filters = {
@@ -300,25 +315,37 @@ class UsageApi(Endpoints, tag="apps"):
         }
         read = partial(
             self._ledger.read,
-            tenants=[query.tenant] if query.tenant else call.tenants,
+            tenants=_stored_names(call),
             name=next((filters[column] for column in INDEXED_COLUMNS if column in filters), ""),
         )
 
+        def is_visible(owner: str) -> bool:
+            # Rows without a tenant, or of a former one, are the platform's, whatever a JWT names.
+            return bool(owner) and owner == stored_name(owner) and call.can_access(owner)
+
         def add(day: date, table: UsageTable) -> None:
+            table = with_owners(table, day, former)
             for column, value in filters.items():
                 table = table.where(column, value.__eq__)
             if call.tenants is not None:
-                # Rows without a tenant are the platform's, even if a JWT names the tenant "".
-                table = table.where("tenant", lambda tenant: call.can_access(tenant or None))
+                table = table.where("tenant", is_visible)
             report.add(day.isoformat(), table)
 
         async with contextlib.nullcontext() if call.tenants is None else self._tenant_report_lock:
             try:
                 await asyncio.gather(*(read(day, partial(add, day)) for day in days))
             except UsageUnavailable as error:
-                message = f"usage is temporarily unavailable ({error}); try again"
-                raise unavailable(message) from None
+                raise _try_again(error) from None
             await report.trim()
+
+
+def _stored_names(call: ApiRequest) -> Collection[str] | None:
+    """Return the tenants whose rows a report needs, or None for all."""
+    return [stored_name(call.query.tenant)] if call.query.tenant else call.tenants
+
+
+def _try_again(error: Exception) -> ApiError:
+    return unavailable(f"usage is temporarily unavailable ({error}); try again")
 
 
 def _batches(days: Sequence[date]) -> list[Sequence[date]]:

@@ -108,14 +108,14 @@ class _Day:
 
         Models and hostnames have separate quotas, so that they cannot displace a caller's row.
         """
-        hostname = key.hostname
+        hostname, since = key.hostname, key.since
         key = self._pair(key)._replace(model=key.model)
         if key.model not in ("", OTHER) and key not in self._model_rows:
             if _take(self._models, key.tenant):
                 self._model_rows.add(key)
             else:
                 key = key._replace(model=OTHER)
-        key = key._replace(hostname=hostname)
+        key = key._replace(hostname=hostname, since=since)
         if key not in self.rows and not _take(self._hostnames, key.tenant):
             key = key._replace(hostname=OTHER)
         if key not in self.rows:

@@ -10,10 +10,12 @@ from smartgw.control.feature import Feature
 from smartgw.features.apps.records import APPS, App
 from smartgw.features.credentials.keys.budget_groups import GROUPS
 from smartgw.features.credentials.keys.records import KEYS
+from smartgw.features.tenants.former import DeletionLog
 from smartgw.features.usage.api import UsageApi
 from smartgw.features.usage.balances_api import BalancesApi, BudgetEvents
 from smartgw.features.usage.data.spending import Spender
 from smartgw.features.usage.data.topics import SPENDING, SPENDING_LOADED
+from smartgw.features.usage.owners import with_since
 from smartgw.features.usage.remote_api import RemoteUsageApi
 from smartgw.features.usage.service import UsageLedger
 from smartgw.features.usage.spending import SpendingTracker
@@ -41,11 +43,17 @@ class UsageFeature(Feature):
             from smartgw.features.usage.uploader import UsageUploader
 
             uploader = UsageUploader(context.settings)
-        self.ledger = UsageLedger(context.settings, context.heartbeat.nats, uploader)
+        self.ledger = UsageLedger(
+            context.settings,
+            context.heartbeat.nats,
+            uploader,
+            lambda key, day: with_since(context.state, key, day),
+        )
         self.spending = SpendingTracker(self.ledger)
         self.spending.on_change.append(self._publish_spending)
         self._budgeted_records: set[str] = set()
         self.budget_events = BudgetEvents(context, self.spending).source
+        self._deletions = DeletionLog(context)
         context.monitor.on_traffic.append(lambda traffic: self.ledger.add(traffic.usage))
         context.nats.buckets.append(BucketKind.USAGE.bucket(context.settings.state.bucket))
 
@@ -56,6 +64,7 @@ class UsageFeature(Feature):
         return (*reports.routes(), *balances.routes(), *remote.routes())
 
     def apply(self, state: ConfigState, changed: StateDiff) -> None:
+        self._deletions.apply(state, changed)
         for key in (*changed.of(APPS), *changed.of(KEYS), *changed.of(GROUPS.prefix)):
             if _has_period_budget(state.record(key)):
                 self._budgeted_records.add(key)
@@ -67,13 +76,13 @@ class UsageFeature(Feature):
             self.spending.needed.clear()
 
     async def start(self) -> None:
-        self.spending.start()
+        self.spending.start(self.tasks)
+        self._deletions.start(self.tasks)
 
     def started(self) -> None:
         self.ledger.start()
 
     async def stop(self) -> None:
-        await self.spending.stop()
         await self._collect_last_usage()
         await self.ledger.stop()
 

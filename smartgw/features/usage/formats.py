@@ -5,11 +5,12 @@ they hold all usage that 0.1.0 recorded. A *table* is compressed and arranged by
 report can sum a month of every app quickly.
 
 The entries of a document's `rows` and `traffic` are positional, and earlier releases reject longer
-ones. All other numbers are in its `columns`, by name, as in a table. A reader skips the columns
+ones. All other fields are in its `columns`, by name, as in a table. A reader skips the columns
 that it does not know, so gateways of two releases can share the bucket.
 """
 
 import json
+import re
 import zlib
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
@@ -43,6 +44,7 @@ _NAMED_NUMBERS: Final = tuple(
 _labels_in_rows: Final = attrgetter("app_id", "caller", "model", "tenant", "group")
 _numbers_in_rows: Final = attrgetter(*_ROW_NUMBERS)
 _summed_numbers: Final = attrgetter(*NUMBERS)
+_TIME: Final = re.compile(r"[0-9]{1,12}(\.[0-9]{1,9})?")
 _TABLE_VERSION: Final = 2
 
 
@@ -60,6 +62,7 @@ def write_document(rows: Sequence[MeteredUsage]) -> bytes:
         traffic.append([key.hostname, sums.bytes_received, sums.bytes_sent])
     document: dict[str, object] = {"v": 1, "rows": entries, "traffic": traffic}
     columns = {name: [getattr(sums, name) for _, sums in rows] for name in _NAMED_NUMBERS}
+    columns["since"] = [key.since for key, _ in rows]
     if used := {name: cells for name, cells in columns.items() if any(cells)}:
         document["columns"] = used
     return _json(document)
@@ -76,7 +79,12 @@ def read_document(document: bytes) -> Iterator[MeteredUsage]:
     if not isinstance(columns, dict):
         raise ValueError("invalid row format")
     names = [name for name in _NAMED_NUMBERS if name in columns]
-    lists = [rows, traffic, *(columns[name] for name in names)]
+    lists = [
+        rows,
+        traffic,
+        columns.get("since", [""] * len(rows)),
+        *(columns[name] for name in names),
+    ]
     if not all(isinstance(cells, list) and len(cells) == len(rows) for cells in lists):
         raise ValueError("invalid row format")
     for entries in zip(*lists, strict=True):
@@ -84,10 +92,12 @@ def read_document(document: bytes) -> Iterator[MeteredUsage]:
             case (
                 [str(app_id), str(caller), str(model), str(tenant), str(group), *numbers],
                 [str(hostname), received, sent],
+                str(since),
                 *named,
             ) if len(numbers) - len(_ROW_NUMBERS) in (0, 1):
                 # Builds between 0.1.0 and 0.2.0 stored the group's ID instead of its name.
-                key = UsageKey(app_id, caller, model, tenant, budget_group_name(group), hostname)
+                group = budget_group_name(group)
+                key = UsageKey(app_id, caller, model, tenant, group, hostname, since)
                 cells = {
                     **dict(zip((*_ROW_NUMBERS, "denied"), numbers, strict=False)),
                     **dict(zip(names, named, strict=True)),
@@ -111,6 +121,8 @@ def filter_document(document: bytes, include: Callable[[UsageKey], bool]) -> byt
     for key, sums in rows:
         if not all(0 <= number < _MAX_NUMBER for number in (*_summed_numbers(sums), sums.denied)):
             raise ValueError("a number is out of range")
+        if key.since and not _TIME.fullmatch(key.since):
+            raise ValueError("a time is invalid")
         if max(map(len, key)) > _MAX_NAME_LENGTH:
             raise ValueError("a name is too long")
     included = [row for row in rows if include(row[0])]
@@ -177,6 +189,10 @@ class UsageTable:
         """Return the cells of a field in `NUMBERS`."""
         cells = self.columns.get(name, 0)
         return cells if isinstance(cells, list) else [cells] * self.length
+
+    def with_labels(self, name: str, cells: list[str]) -> UsageTable:
+        """Return the table with other cells in a field of `UsageKey`."""
+        return UsageTable(self.length, self.columns | {name: cells})
 
     def where(self, name: str, is_wanted: Callable[[str], bool]) -> UsageTable:
         """Return the rows whose label in a column is wanted."""

@@ -40,10 +40,10 @@ from smartgw.state.jetstream import Bucket, JetStreamError
 from smartgw.state.keyvalue import KeyValue, NatsRequester
 from smartgw.state.watcher import bucket_lost
 from smartgw.telemetry.problem import Finding
-from smartgw.telemetry.usage_row import MeteredUsage
+from smartgw.telemetry.usage_row import MeteredUsage, UsageKey
 from smartgw_hosts.nats_client.client import NatsClient, NatsUnavailable
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
-from smartgw_hosts.tasks import BackgroundService, spawn
+from smartgw_hosts.tasks import Tasks
 
 if TYPE_CHECKING:
     from smartgw.features.usage.uploader import UsageUploader
@@ -58,6 +58,8 @@ because NATS copies that request to every server."""
 _ROWS_PER_SLICE: Final = 64
 _READS_PER_BATCH: Final = 64
 _WRITES_PER_BATCH: Final = 16
+_WRITER: Final = "usage writer"
+_SUMMING: Final = "usage summing"
 _TABLES: Final = "tables"
 _INDEX: Final = "names"
 _COPY: Final = "copy-"
@@ -88,19 +90,25 @@ class RemoteDocument:
     content: bytes
 
 
-class UsageLedger(BackgroundService):
+class UsageLedger:
     """Accumulates usage and writes it to NATS. Create it before the NATS client starts.
 
     A remote gateway has no NATS client for usage, and passes an `uploader` instead.
+    `stored_key` returns the key under which a counted row is stored on a day.
     """
 
     def __init__(
-        self, settings: Settings, bus: NatsClient | None, uploader: UsageUploader | None = None
+        self,
+        settings: Settings,
+        bus: NatsClient | None,
+        uploader: UsageUploader | None = None,
+        stored_key: Callable[[UsageKey, date], UsageKey] = lambda key, _: key,
     ) -> None:
+        self._stored_key = stored_key
         self.uploader = uploader
         self._book = UsageBook(is_remote=uploader is not None)
-        self._unsummed: deque[tuple[str, MeteredUsage]] = deque()
-        self._summing: set[asyncio.Task[None]] = set()
+        self._unsummed: deque[tuple[date, MeteredUsage]] = deque()
+        self._tasks = Tasks()
         self._bus = bus
         self._bucket = BucketKind.USAGE.bucket(settings.state.bucket)
         self._replicas: int = settings.state.replicas
@@ -120,12 +128,13 @@ class UsageLedger(BackgroundService):
 
     def start(self) -> None:
         """Start the background writer."""
-        self._task = asyncio.create_task(self._run(), name="usage")
+        self._tasks.supervise(self._run, name=_WRITER)
 
     async def stop(self) -> None:
         """Flush the remaining usage. Call this before the NATS client stops."""
-        if self._task is not None:
-            await super().stop()
+        has_started = self._tasks.running(_WRITER)
+        await self._tasks.stop()
+        if has_started:
             await self._write()
         if self._spool is not None:
             await self._spool.close()
@@ -139,10 +148,10 @@ class UsageLedger(BackgroundService):
 
     def add(self, usage: Iterable[MeteredUsage]) -> None:
         """Add to today's usage. A large batch is summed in the background."""
-        day = today().isoformat()
+        day = today()
         self._unsummed.extend((day, row) for row in usage)
-        if self._unsummed and not self._summing:
-            spawn(self._summing, self._sum())
+        if self._unsummed and not self._tasks.running(_SUMMING):
+            self._tasks.once(self._sum(), name=_SUMMING)
 
     async def _sum(self) -> None:
         await slices.run(self._sum_rows())
@@ -151,7 +160,7 @@ class UsageLedger(BackgroundService):
         while self._unsummed:
             for _ in range(min(len(self._unsummed), _ROWS_PER_SLICE)):
                 day, (key, sums) = self._unsummed.popleft()
-                self._book.add(day, key, sums)
+                self._book.add(day.isoformat(), self._stored_key(key, day), sums)
             yield
 
     def faults(self) -> Iterator[Finding]:

@@ -23,7 +23,7 @@ from smartgw.proxy.limits.window import EPOCH, MAX_QUOTA_UNITS
 from smartgw.telemetry.traffic_counts import ANONYMOUS, OTHER, UNKNOWN
 from smartgw.telemetry.usage_row import UsageKey
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
-from smartgw_hosts.tasks import BackgroundService
+from smartgw_hosts.tasks import Tasks
 
 REFRESH_INTERVAL: Final = 5.0
 _LOAD_RETRY_INTERVAL: Final = 1.0
@@ -128,7 +128,7 @@ class MonthSums:
                 yield self._accounts[spender]
 
 
-class SpendingTracker(BackgroundService):
+class SpendingTracker:
     """Keeps the totals up to date. A remote gateway gets them from its sources.
 
     Attributes:
@@ -151,9 +151,9 @@ class SpendingTracker(BackgroundService):
         self._version = 0
         self._versions: dict[str, dict[Spender, int]] = {}
 
-    def start(self) -> None:
+    def start(self, tasks: Tasks) -> None:
         """Start refreshing in the background."""
-        self._task = asyncio.create_task(self._run(), name="spending")
+        tasks.supervise(self._run, name="budget spending")
 
     async def refresh(self) -> None:
         """Read what has changed in the ledger. Raises UsageUnavailable."""
@@ -197,8 +197,6 @@ class SpendingTracker(BackgroundService):
             except UsageUnavailable as error:
                 message = f"budgets lack the latest spending of other clusters: {error}"
                 log(logging.WARNING, "unavailable", message)
-            except Exception:  # a bug must not separate the clusters' budgets for good
-                _log.exception("could not refresh the spending")
             await asyncio.sleep(REFRESH_INTERVAL if self.is_loaded else _LOAD_RETRY_INTERVAL)
 
     def _start_month(self, first_day: date) -> None:

@@ -3,6 +3,7 @@
 import asyncio
 import time
 from dataclasses import replace
+from datetime import UTC, datetime
 from unittest.mock import AsyncMock, patch
 
 import pytest
@@ -151,6 +152,36 @@ async def test_namesakes_inherit_no_traffic(nats, tmp_path, is_running):
         token = await replace_customer(other)
     async with started(nats, tmp_path) as gateway:
         await check(gateway, token)
+
+
+async def test_a_new_tenant_is_neither_shown_nor_billed_the_usage_of_its_namesake(nats, tmp_path):
+    async def billed(gateway, expected, query="", token=""):
+        def matches(body):
+            return {row["tenant"]: row["calls"] for row in body["usage"]} == expected
+
+        await eventually(gateway, f"GET usage?group_by=tenant&{query}", matches, token)
+
+    async def check(gateway):
+        await billed(gateway, {"acme": 1}, token=token)
+        await billed(gateway, {"acme": 1}, "tenant=acme")
+        await billed(gateway, {former: 2}, f"tenant={former}")
+        await billed(gateway, {}, f"tenant={former}", token)
+        await billed(gateway, {"acme": 1, former: 2}, "app=shop")
+
+    async with started(nats, tmp_path) as gateway:
+        await add_customer(gateway)
+        for _ in range(2):
+            await gateway.request("GET /", host=f"shop.{BASE_DOMAIN}")
+        await billed(gateway, {"acme": 2})
+        await delete_customer(gateway)
+        await billed(gateway, {"acme": 2}, "tenant=acme")  # for the last invoice
+        deleted_at = gateway.core.state.stored("deleted_tenants.acme").time
+        former = f"acme~{datetime.fromtimestamp(deleted_at, UTC).date()}"
+        token = await add_customer(gateway)
+        await gateway.request("GET /", host=f"shop.{BASE_DOMAIN}")
+        await check(gateway)
+    async with in_process_gateway({}, server=nats, gateway="g2") as other:
+        await check(other)
 
 
 async def test_a_restarted_gateway_is_up_and_knows_the_age_of_its_problems(
