@@ -39,7 +39,28 @@ def test_an_age_counts_back_from_now() -> None:
     assert until - since == timedelta(hours=2)
 
 
-@pytest.mark.parametrize("text", ["", "3", "25:00", "13pm", "2027-02-30", "tomorrow", "-2h"])
+@pytest.mark.parametrize(
+    ("options", "since", "until"),
+    [
+        ({"at": "today"}, "01-31T00:00:00", "01-31T23:59:59.999000"),
+        ({"at": "yesterday -05:00"}, "01-29T05:00:00", "01-30T04:59:59.999000"),
+        ({"since": "2027-01-09", "until": "2027-01-09"}, "01-09T00:00:00", "01-09T23:59:59.999000"),
+        ({"since": "2027-01-09", "until": "2027-01-10 00:00"}, "01-09T00:00:00", "01-10T00:00:00"),
+        ({"at": "today 12am"}, "01-30T23:00:00", "01-31T01:00:00"),
+    ],
+)
+def test_a_day_means_the_whole_day(options: dict[str, str], since: str, until: str) -> None:
+    parsed = {name: parse_past_time(text, NOW) for name, text in options.items()}
+    args = argparse.Namespace(**{"at": None, "since": None, "until": None, **parsed})
+    assert period_parameters(args) == {
+        "since": f"2027-{since}+00:00",
+        "until": f"2027-{until}+00:00",
+    }
+
+
+@pytest.mark.parametrize(
+    "text", ["", "3", "25:00", "13pm", "2027-02-30", "9999-12-31", "tomorrow", "-2h"]
+)
 def test_anything_else_is_rejected_with_examples(text: str) -> None:
     with pytest.raises(ValueError, match="yesterday 3pm"):
         parse_past_time(text, NOW)
