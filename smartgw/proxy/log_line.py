@@ -102,6 +102,9 @@ _NO_RESPONSE: Final = frozenset(
         Reason.UPSTREAM_MALFORMED.value,
     )
 )
+_TURNED_OFF: Final = frozenset(
+    (Reason.APP_SUSPENDED.value, Reason.APP_RETIRED.value, Reason.APP_MOVING.value)
+)
 _GAVE_UP_SECONDS: Final = 10.0
 """A client that disconnects after waiting this long is treated as a host timeout."""
 _AUTH_FAILURES: Final = frozenset(
@@ -373,6 +376,8 @@ def count(entries: Iterable[Entry], counts: TrafficCounts, sampler: RequestSampl
                 failed.count += 1
                 failed.describe(entry[TARGET], duration)
                 failed.request_id = entry[_REQUEST_ID].decode("ascii")
+            elif reason in _TURNED_OFF or (reason is None and status >= 500):
+                counts.outcomes_of(app_id).intended += 1
         if not 0 < status < 500 and (host_id := entry[_HOST]) is not None:
             gave_up = status == 0 and duration >= _GAVE_UP_SECONDS
             if gave_up or reason in _NO_RESPONSE:

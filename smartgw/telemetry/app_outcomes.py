@@ -81,10 +81,13 @@ class Outcomes:
     Attributes:
         served: Responses below 500. If there are none, it may describe an earlier one.
         failed: The failures by reason: a gateway error, `APP_ERROR` or `ABANDONED`.
+        intended: The 5xx responses that somebody has configured, such as a maintenance page or the
+            refusals of a suspended app. They are part of its outages, but not of its status.
     """
 
     served: RequestGroup = field(default_factory=RequestGroup)
     failed: dict[str, RequestGroup] = field(default_factory=dict)
+    intended: int = 0
 
     def failures(self, reason: str) -> RequestGroup:
         """Return the entry in which failures with this reason are counted."""
@@ -95,6 +98,7 @@ class Outcomes:
     def add(self, other: Outcomes, age: float = 0.0) -> None:
         """Add outcomes that were summarized `age` seconds ago."""
         self.served.add(other.served, age)
+        self.intended += other.intended
         for reason, requests in other.failed.items():
             self.failures(reason).add(requests, age)
 
