@@ -6,7 +6,6 @@ its owner can access is rejected, because the key may have leaked.
 
 import errno
 import os
-import shlex
 import stat
 from pathlib import Path
 
@@ -15,6 +14,7 @@ from nacl.utils import random
 from smartgw_hosts import system
 from smartgw_hosts.files import make_directory, open_atomic, write_atomic
 from smartgw_hosts.protocol.identity import SEED_BYTES, Identity, decode64, encode64
+from smartgw_hosts.shell import shell
 from smartgw_hosts.text import read_text
 
 _PREFIX = "smartgw-seed:"
@@ -52,9 +52,11 @@ def generate(path: str | Path) -> Identity:
     except FileExistsError:
         raise KeyFileError(
             f"{path}: the file already exists, and a key is never overwritten",
-            f"run `smartgw debug keypairs show {shlex.quote(str(path))}` to print "
-            f"its public key (add --host, --app "
-            "and --cluster for its enrollment command), or choose another name to create a new key",
+            shell(
+                t"run `smartgw debug keypairs show {path}` to print its public key (add --host, "
+                t"--app and --cluster for its enrollment command), or choose another name to "
+                t"create a new key"
+            ),
         ) from None
     except OSError as error:
         raise KeyFileError(f"{path}: cannot be created ({error.strerror})") from None

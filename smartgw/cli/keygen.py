@@ -5,7 +5,6 @@ The command explains how to use the key, and never prints the private key.
 
 import argparse
 import json
-import shlex
 from pathlib import Path
 
 from smartgw.client.errors import CommandError
@@ -15,6 +14,7 @@ from smartgw_hosts import keyfile
 from smartgw_hosts.protocol.enrollment import enrollment_command
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.ids import check_app_id
+from smartgw_hosts.shell import shell
 
 EXAMPLES = """\
 The file contains the private key and is readable only by its owner. Keep it secret.
@@ -71,10 +71,9 @@ def _hint(args: argparse.Namespace, key: PublicKey) -> str:
             f"{missing}.\n"
         )
     if args.cluster is None:
-        path = shlex.quote(str(args.path))
-        return (
-            f"For a host:\n  smartgw hosts enroll ID --app APP --key {path}\n"
-            f"For a cluster:\n  smartgw debug keypairs show {path} --cluster ID\n"
+        return shell(
+            t"For a host:\n  smartgw hosts enroll ID --app APP --key {args.path}\n"
+            t"For a cluster:\n  smartgw debug keypairs show {args.path} --cluster ID\n"
         )
     return (
         f"In the cluster directory (peers.file), in the entry for {args.cluster}:\n\n"

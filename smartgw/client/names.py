@@ -5,7 +5,6 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from itertools import islice
 from operator import itemgetter
-from shlex import quote
 from string import digits
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -13,6 +12,7 @@ from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.client.client import MAX_NAMES, ApiClient
 from smartgw.client.errors import CommandError
 from smartgw.client.suggest import did_you_mean, nearest
+from smartgw_hosts.shell import shell
 
 if TYPE_CHECKING:
     from smartgw.client.api_types import NameSuggestions
@@ -81,7 +81,7 @@ def check_tenants(api: ApiClient, *tenants: str | None) -> None:
         if tenant not in names and (match := nearest(tenant, others, cutoff=0.75)):
             raise CommandError(
                 f"tenant {tenant} not found; did you mean {match}? "
-                f"To create it, run: smartgw tenants create {quote(tenant)}"
+                + shell(t"To create it, run: smartgw tenants create {tenant}")
             )
 
 
@@ -125,7 +125,7 @@ def not_found(api: ApiClient, noun: str, name: str, action: str = "") -> Command
     advice = advice or "."
     for other, kind in _KINDS.items():
         if other != noun and name in existing_names(api, other):
-            option = " --budget" if (noun, other) == ("budget group", "app") else ""
-            command = f"smartgw {kind.command} set {quote(name)}{option}"
+            option = t" --budget" if (noun, other) == ("budget group", "app") else t""
+            command = shell(t"smartgw {kind.command.split()} set {name}{option}")
             advice += f" For the {other} of that name, use `{command}`."
     return CommandError(f"{noun} {name} not found{advice} To create it, use `create` instead.")

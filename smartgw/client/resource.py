@@ -14,6 +14,7 @@ from smartgw.client.names import check_existence, check_tenant_case, check_tenan
 from smartgw.client.output import cell_text, field_lines, listing, print_result
 from smartgw.client.parser import Argument, Command, argument
 from smartgw.client.wait import connect_for_write, print_write_result
+from smartgw_hosts.shell import shell
 
 Fields = Mapping[str, Any]
 """The fields of a resource, for code that handles them by name, such as the edits of `set`."""
@@ -188,7 +189,7 @@ class Resource[Item: Fields]:
             summary = f"{done.capitalize()} {self.noun} {args.name}."
             if can_roll_back and (generation := answer.headers.get("smartgw-generation")):
                 result["generation"] = int(generation)
-                summary += f" To undo this, run: smartgw rollback {generation}"
+                summary += shell(t" To undo this, run: smartgw rollback {generation}")
             return print_write_result(args, {**result, done: args.name}, [summary])
 
         return action(text, self.name, *options, run=run)

@@ -6,7 +6,6 @@ wait for that: a holder adds its new guards to the stored routes at once.
 """
 
 import re
-import shlex
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
@@ -23,6 +22,7 @@ from smartgw.kubernetes.model import (
     ObjectCondition,
     Source,
 )
+from smartgw_hosts.shell import shell
 
 _EMPTY_LABEL: Final = "k8s/empty"
 """Marks a site without routes, which does not reserve its hostname for its tenant."""
@@ -222,8 +222,8 @@ def conflict_cause(wanted: DesiredApp, stored: StoredApp, holder: str) -> str:
     app_id = wanted.app_id
     if stored.served is None:
         return (
-            f"the app {app_id} was not created by a controller; remove it with: smartgw apps "
-            f"delete {shlex.quote(app_id)}"
+            f"the app {app_id} was not created by a controller; remove it with: "
+            f"{shell(t'smartgw apps delete {app_id}')}"
         )
     if not _same_tenant(wanted, stored):
         return f"the app {app_id} belongs to another tenant; use the same --tenant in all clusters"
@@ -236,8 +236,8 @@ def conflict_cause(wanted: DesiredApp, stored: StoredApp, holder: str) -> str:
         return "the app was changed concurrently; the controller will try again"
     return (
         f"the objects for this hostname differ from those in cluster {', '.join(names)}; apply the "
-        f"same objects there, or if that cluster is gone, run: smartgw controller --release "
-        f"{names[0]}"
+        "same objects there, or if that cluster is gone, run: "
+        f"{shell(t'smartgw controller --release {names[0]}')}"
     )
 
 

@@ -14,6 +14,7 @@ from smartgw.features.gateways.records import CHANGEABLE_PORTS, Ports
 from smartgw.machine.overrides import MembershipOverrides
 from smartgw.settings.load import ConfigProblem
 from smartgw.settings.values import split_host_port
+from smartgw_hosts.shell import shell
 from smartgw_hosts.text import read_text
 
 _SETTINGS: Final = {
@@ -61,7 +62,7 @@ def port_problems(
         expected = getattr(current.ports, name)
         fix = f"change it back to {expected}" if expected else "remove it"
         if name in CHANGEABLE_PORTS:
-            fix = f"run `smartgw gateways set-address --port {name}={port}`, or {fix}"
+            fix = f"run `{shell(t'smartgw gateways set-address --port {name}={port}')}`, or {fix}"
         message = f"uses port {port}, but this machine's {name} port is {expected or 'off'}"
         yield ConfigProblem(str(directory.config), ".".join(_SETTINGS[name]), None, message, fix)
 

@@ -7,7 +7,6 @@ to another process.
 """
 
 import math
-import shlex
 from dataclasses import dataclass, fields
 from functools import partial
 from http import HTTPStatus
@@ -41,6 +40,7 @@ from smartgw.transport.upstream.host_pool import HostPool
 from smartgw_hosts.http.heads import CHUNKED, HeadLimits, MessageRefused, parse_request
 from smartgw_hosts.protocol.addresses import AddressRefused
 from smartgw_hosts.protocol.challenge import Proof
+from smartgw_hosts.shell import shell
 
 MAX_ROUTES: Final = 20
 
@@ -405,7 +405,7 @@ class Explanation:
             more = len(rows) - MAX_ROUTES
             self._recorder.step(
                 "has route",
-                f"and {more:,} more matches: smartgw apps rules show {shlex.quote(vhost.app_id)}",
+                f"and {more:,} more matches: {shell(t'smartgw apps rules show {vhost.app_id}')}",
             )
 
     # ---- the router ----

@@ -8,7 +8,6 @@ import errno
 import json
 import os
 import re
-import shlex
 import stat
 import tomllib
 from collections import Counter
@@ -35,6 +34,7 @@ from smartgw.settings.values import (
     refuse,
     shown,
 )
+from smartgw_hosts.shell import shell
 from smartgw_hosts.spelling import parse_boolean
 from smartgw_hosts.text import read_text
 
@@ -241,7 +241,7 @@ def _set_command(key: str, value: object) -> str:
         return "secret:NAME" if is_secret and not str(item).startswith("secret:") else item
 
     text = json.dumps(redact(key, value), default=str)
-    return f"smartgw config set {shlex.quote(f'{key}={text}')}"
+    return shell(t"smartgw config set {f'{key}={text}'}")
 
 
 def _text(path: Path) -> str:
@@ -402,7 +402,7 @@ def _check_path(path: str, rule: FileRule) -> None:
     if mode & 0o077 & ~rule.mode:
         refuse(
             f"{shown(path)} is accessible to other users",
-            f"run: chmod {rule.mode:o} {shlex.quote(path)}",
+            shell(t"run: chmod {format(rule.mode, 'o')} {path}"),
         )
 
 
@@ -415,7 +415,7 @@ def _check_optional_path(path: Path, kind: str) -> None:
     except FileNotFoundError:
         if not path.parent.is_dir():
             parent = str(path.parent)
-            refuse(f"{shown(parent)}: no such folder", f"run: mkdir -p {shlex.quote(parent)}")
+            refuse(f"{shown(parent)}: no such folder", shell(t"run: mkdir -p {parent}"))
     except OSError as error:
         refuse(
             f"{shown(str(path))}: {error.strerror}",

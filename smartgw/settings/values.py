@@ -22,6 +22,7 @@ from smartgw_hosts import keyfile
 from smartgw_hosts.protocol.addresses import HttpUrl, split_url
 from smartgw_hosts.protocol.ids import check_cluster_id, check_id
 from smartgw_hosts.resolver import is_address
+from smartgw_hosts.shell import shell
 
 T = TypeVar("T")
 REFUSED = "smartgw"
@@ -400,7 +401,7 @@ def reveal_secret(reference: str, info: ValidationInfo) -> str | None:
     try:
         return None if info.context is None else str(info.context["reveal"](name))
     except LookupError as error:
-        refuse(str(error), f"run: smartgw secrets create {name} --platform")
+        refuse(str(error), shell(t"run: smartgw secrets create {name} --platform"))
 
 
 def _cdn(value: str) -> str:

@@ -1,7 +1,8 @@
 """The commands that manage a gateway, depending on what runs it."""
 
-import shlex
 from dataclasses import dataclass
+
+from smartgw_hosts.shell import shell
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -28,10 +29,10 @@ class Runtime:
         `status_command` also suits other machines that are set up like this one. `output` says
         where the main process logs, and `logs` is the directory of the supervised processes' logs.
         """
-        upgrade = f"smartgw upgrade --dir {shlex.quote(self.directory)}"
+        upgrade = shell(t"smartgw upgrade --dir {self.directory}")
         if self.unit:
             template, at, _ = self.unit.partition("@")
-            status = f"systemctl status {shlex.quote(f'{template}@*' if at else template)}"
+            status = shell(t"systemctl status {f'{template}@*' if at else template}")
             output = f"`journalctl -u {self.unit}`"
             reload = f"sudo systemctl reload {self.unit}"
             restart = f"sudo {upgrade}" if self.directory else f"sudo systemctl restart {self.unit}"

@@ -4,7 +4,6 @@ import argparse
 import asyncio
 import json
 import os
-import shlex
 import signal
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
@@ -22,6 +21,7 @@ from smartgw.client.process import cancel_on_signal
 from smartgw.features.gateways.local.directory import MachineDirectory
 from smartgw.machine.cli.create import reporting_write_errors
 from smartgw.machine.supervisor.processes import Process
+from smartgw_hosts.shell import shell
 
 EXAMPLES = """\
 The demo is an installation like those that `smartgw init` and `smartgw join` create, but it listens
@@ -89,7 +89,7 @@ def _introduction(
         folder=args.dir.absolute(),
         pid=os.getpid(),
         command=f"{started_as} smartgw" if started_as else "smartgw",
-        dir_option="" if args.dir == DEMO_FOLDER else f" --dir {shlex.quote(str(args.dir))}",
+        dir_option="" if args.dir == DEMO_FOLDER else shell(t" --dir {args.dir}"),
     )
 
 

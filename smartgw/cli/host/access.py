@@ -3,7 +3,6 @@
 import asyncio
 import json
 import logging
-import shlex
 import sys
 import time
 from collections.abc import Sequence
@@ -16,6 +15,7 @@ from smartgw.cli.host.options import Host
 from smartgw_hosts import keyfile
 from smartgw_hosts.joining.client import CheckInClient
 from smartgw_hosts.joining.token import JoinToken
+from smartgw_hosts.shell import shell
 from smartgw_hosts.text import trusting
 from smartgw_hosts.tunnel.dial import TunnelRefused
 
@@ -98,8 +98,8 @@ def describe(app: str, level: str, address: object) -> str:
     name = ascii(app)[1:-1]
     if level == UNKNOWN:
         return (
-            f'App "{name}" serves {address}. To see who can reach it: smartgw apps '
-            f"show {shlex.quote(name)}"
+            f'App "{name}" serves {address}. To see who can reach it: '
+            f"{shell(t'smartgw apps show {name}')}"
         )
     warning = ": anyone can reach it" if level == "public" else ""
     return f'App "{name}" serves {address} and is {level.replace("_", " ")}{warning}.'
@@ -123,7 +123,7 @@ async def report_started(host: Host, url: str) -> None:
             "%s is ready and has no public URL, as expected for an internal app such as a "
             "catalog's deployment. If it should be public but has no hostname, run: %s",
             name,
-            f"smartgw apps set {shlex.quote(name)} --label NAME",
+            shell(t"smartgw apps set {name} --label NAME"),
         )
 
 

@@ -14,6 +14,7 @@ from smartgw.client.resource import Columns, Fields, item_table
 from smartgw.features.hosts.tokens import JOIN_TOKENS_PATH
 from smartgw_hosts.keyfile import KeyFileError, load
 from smartgw_hosts.protocol.identity import PublicKey
+from smartgw_hosts.shell import shell
 
 if TYPE_CHECKING:
     from smartgw.client.api_types import EnrollmentResource, RevokedHost
@@ -126,8 +127,8 @@ def _revocable_host(text: str) -> str:
     agent, separator, _ = text.partition(".")
     if separator:
         raise ValueError(
-            f"a container is trusted through its agent; revoke {agent} with all its containers, "
-            f"or run: smartgw hosts drain {text}"
+            f"a container is trusted through its agent; revoke {agent} with all its containers, or "
+            f"run: {shell(t'smartgw hosts drain {text}')}"
         )
     return check_host(text)
 

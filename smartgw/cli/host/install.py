@@ -34,6 +34,7 @@ from smartgw_hosts import keyfile
 from smartgw_hosts.deploy.checks import wait_for_app
 from smartgw_hosts.joining.client import COMMAND_TIMEOUT, CheckInClient, describe_failure
 from smartgw_hosts.joining.messages import CheckInResponse
+from smartgw_hosts.shell import shell
 from smartgw_hosts.text import trusting
 from smartgw_hosts.tunnel.dial import TunnelRefused
 from smartgw_hosts.tunnel.pins import KeyNotPinned
@@ -102,7 +103,7 @@ def _with_service_key(host: Host) -> Host:
         if key.read_bytes() != host.key.read_bytes():
             raise CommandError(
                 f"a host named {host.id} is already installed with another key; choose another "
-                f"--id, or remove it first: smartgw host --uninstall {host.id}"
+                f"--id, or remove it first: {shell(t'smartgw host --uninstall {host.id}')}"
             )
     return replace(host, key=key)
 

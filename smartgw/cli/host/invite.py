@@ -30,6 +30,7 @@ from smartgw.features.hosts.tokens import (
     canonical_hostname_pattern,
 )
 from smartgw_hosts.joining.token import JoinToken
+from smartgw_hosts.shell import shell
 
 if TYPE_CHECKING:
     from smartgw.client.api_types import CreatedJoinToken
@@ -134,8 +135,10 @@ def _invite_gateway(args: argparse.Namespace) -> int:
         + _dns_hint(result, command)
         + f" Joining opens {_ports(result)} on the gateways. Close them to strangers, and allow "
         f"them and the peer port between the gateways. For the rules, see {_FIREWALL_GUIDE}.",
-        "Keep it secret: it is as powerful as root on every gateway. To revoke it, run: "
-        f"smartgw tokens revoke {result['token_id']}",
+        shell(
+            t"Keep it secret: it is as powerful as root on every gateway. To revoke it, run: "
+            t"smartgw tokens revoke {result['token_id']}"
+        ),
     ]
     return _print_line(args, result, command, notes)
 
@@ -204,7 +207,7 @@ def _token(args: argparse.Namespace) -> int:
     result = _create(api, args)
     command = _command(args, result)
     if args.agent == "kubernetes":  # a pod's image already has the program
-        command = f"smartgw host kubernetes --join {result['join']}"
+        command = shell(t"smartgw host kubernetes --join {result['join']}")
     elif args.agent:
         program = command.rpartition(" host ")[0]
         command = f"{program} host {args.agent} --join {command.rpartition(' ')[2]}"
@@ -308,7 +311,7 @@ def _pattern_note(cluster: str, patterns: Sequence[str], *, registers: bool) -> 
     if not registers:
         return (
             f"Ephemeral hosts do not register {apps}. For their writes to reach {cluster}, first "
-            f"run: smartgw apps create APP --owner {cluster}"
+            f"run: {shell(t'smartgw apps create APP --owner {cluster}')}"
         )
     return (
         f"New {apps} are pinned to cluster {cluster} when their first host joins, unless another "

@@ -6,7 +6,6 @@ The join token is saved, so later starts need no API access and cannot bring bac
 import argparse
 import os
 import secrets
-import shlex
 import sys
 from contextlib import suppress
 from dataclasses import replace
@@ -34,6 +33,7 @@ from smartgw_hosts import keyfile
 from smartgw_hosts.files import make_directory, write_atomic
 from smartgw_hosts.joining.identity import short_digest
 from smartgw_hosts.joining.token import JoinToken
+from smartgw_hosts.shell import shell
 from smartgw_hosts.system import state_directory
 
 
@@ -184,12 +184,13 @@ def _refuse_mistyped_deploy(api: ApiClient, apps: list[str]) -> None:
     installed = service.describe_deployable()
     missing = [app for app in apps if installed and not _exists(api, app)]
     if installed and (missing or not apps):
-        name = shlex.quote(missing[0]) if missing else "NAME"
+        name = missing[0] if missing else "NAME"
         cause = f"there is no app {name}" if missing else "this command names no installed host"
         raise CommandError(
             f"{cause}, so nothing was published. To deploy, use --app or --id with one of this "
             f"machine's hosts: {', '.join(installed)}\n"
-            f"To publish another app, run `smartgw apps create {name}`, and then use --app {name}"
+            "To publish another app, run "
+            + shell(t"`smartgw apps create {name}`, and then use --app {name}")
         )
 
 
@@ -202,7 +203,7 @@ def _create_app(
         fields["labels"] = {TEMPORARY: "true"}
     response = api.create(_app_path(app), fields)
     if response.status != 201:
-        message = f"cannot create the app {shlex.quote(app)}: {response.error}"
+        message = f"cannot create the app {app}: {response.error}"
         if response.detail("reason") != "unknown_cluster":
             message += "\nName another app with --app. To list your apps, run: smartgw apps"
         raise CommandError(message)

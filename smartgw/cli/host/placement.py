@@ -1,6 +1,5 @@
 """Chooses the cluster for a new host, and pins a new app to it on request."""
 
-import shlex
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Self
@@ -10,6 +9,7 @@ from smartgw.client.errors import CommandError
 from smartgw.client.suggest import did_you_mean
 from smartgw_hosts.ownership.clusters import PATH as CLUSTERS
 from smartgw_hosts.protocol.ids import ANY_CLUSTER
+from smartgw_hosts.shell import shell
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,7 +66,7 @@ class InstallationClusters:
                 # Don't fail, because a failover host is needed most when the owner is unreachable.
                 notes.append(f'App "{app}" was not pinned to {cluster}: {response.error}')
             elif response.body["pinned"]:
-                unpin = f"smartgw apps move {shlex.quote(app)} --unpin"
+                unpin = shell(t"smartgw apps move {app} --unpin")
                 undo = (
                     f"The hash also chooses {owner}. To remove the pin, run: {unpin}"
                     if owner == cluster
@@ -91,7 +91,7 @@ class InstallationClusters:
             if owner != cluster:
                 yield (
                     f"{owner} owns {app}, so a host in {cluster} is only a fallback for reads; to "
-                    f"send writes there, run: smartgw apps move {shlex.quote(app)} --to {cluster}"
+                    f"send writes there, run: {shell(t'smartgw apps move {app} --to {cluster}')}"
                 )
 
     def _owners(self, apps: Sequence[str]) -> Iterator[tuple[str, str]]:

@@ -22,6 +22,7 @@ from smartgw.client.errors import CommandError
 from smartgw_hosts import system
 from smartgw_hosts.files import make_directory, write_atomic
 from smartgw_hosts.joining.identity import beside
+from smartgw_hosts.shell import shell
 from smartgw_hosts.sidecar.drain import LONG_DRAIN_SECONDS
 
 _REPLACED_OPTIONS: Final = ("join", "join-file", "key", "id", "policy", "deploy-timeout")
@@ -146,8 +147,10 @@ def unit_text(service: Service, options: Options, engine_access: list[str]) -> s
         capabilities="CAP_NET_BIND_SERVICE" if privileged_port else "",
     )
     return systemd.unit_file(
-        comment="Written by `smartgw host --install`. To remove it: "
-        f"smartgw host --uninstall {service.host_id}",
+        comment=shell(
+            t"Written by `smartgw host --install`. To remove it: smartgw host --uninstall "
+            t"{service.host_id}"
+        ),
         description=f"Smart Gateway host {service.host_id}",
         command=command,
         user=service.user,

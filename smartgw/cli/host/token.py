@@ -22,6 +22,7 @@ from smartgw_hosts.joining.identity import adopt_identity, ensure_identity
 from smartgw_hosts.joining.token import JoinToken
 from smartgw_hosts.protocol.addresses import Address, parse_address
 from smartgw_hosts.protocol.ids import check_id
+from smartgw_hosts.shell import shell
 from smartgw_hosts.text import read_text
 
 _FILE_POLL_SECONDS: Final = 1.0
@@ -115,8 +116,8 @@ def _validate(options: Options, token: JoinToken) -> None:
     cluster = options.cluster
     if cluster not in (None, token.cluster):
         options.usage_error(
-            f'the join token is for cluster "{token.cluster}", not "{cluster}"; create '
-            f"one for that cluster with: smartgw invite host --cluster {cluster} --app APP"
+            f'the join token is for cluster "{token.cluster}", not "{cluster}"; create one for '
+            f"that cluster with: {shell(t'smartgw invite host --cluster {cluster} --app APP')}"
         )
     unused = ["nats", "nats_nkey", "nats_ca"]
     if listens(options):

@@ -18,6 +18,7 @@ from smartgw.client.output import print_error
 from smartgw_hosts import keyfile
 from smartgw_hosts.joining.client import COMMAND_TIMEOUT, CheckInClient
 from smartgw_hosts.joining.token import JoinToken
+from smartgw_hosts.shell import shell
 from smartgw_hosts.text import trusting
 from smartgw_hosts.tunnel.dial import TunnelRefused
 from smartgw_hosts.tunnel.handshake import HandshakeReason
@@ -42,7 +43,7 @@ def uninstall(host_id: str) -> int:
         print(f"Removed {service.name}. The host stays enrolled, because {failure}.")
     else:
         print(f"Removed {service.name}.")
-        fix = f"Run on a gateway: smartgw hosts revoke {host_id}"
+        fix = shell(t"Run on a gateway: smartgw hosts revoke {host_id}")
         print_error("smartgw host", f"warning: the host is still enrolled ({failure}). {fix}")
     return 0
 

@@ -135,10 +135,10 @@ QUOTAS: Final[Mapping[Quota, QuotaSpec]] = {
 def exceeded_message(tenant: str, quota: Quota, *, limit: int, usage: int, needed: int) -> str:
     """Return the error message for a request that would raise a tenant's usage to `needed`."""
     spec = QUOTAS[quota]
-    option = "--apps N" if quota is Quota.APPS else f"--quota {quota}=N"
+    option = t"--apps N" if quota is Quota.APPS else t"--quota {quota}=N"
     counts = "" if spec.counts == quota.replace("_", " ") else f" ({spec.counts})"
     return (
         f'Tenant "{tenant}" would exceed its quota "{quota}"{counts}: the limit is '
         f"{limit:,}, the usage is {usage:,}, and this request needs {needed:,} in total. "
-        f"{spec.fix}, or ask the operator to run: smartgw tenants set {tenant} {option}"
+        f"{spec.fix}, or ask the operator to run: {shell(t'smartgw tenants set {tenant} {option}')}"
     )

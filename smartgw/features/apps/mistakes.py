@@ -1,7 +1,6 @@
 """Reports the stored rules and policies that a write could no longer add."""
 
 import asyncio
-import shlex
 from collections.abc import Iterable
 from itertools import islice
 from typing import Final
@@ -20,6 +19,7 @@ from smartgw.telemetry.problem import (
     SubjectKind,
     TenantText,
 )
+from smartgw_hosts.shell import shell
 
 RULE_MISSPELLED: Final = ProblemType(
     id="rule_misspelled",
@@ -48,12 +48,12 @@ def finding_for(state: ConfigState, key: str) -> Finding | None:
     subject = None
     if (policy := state.get(key, Policy)) is not None:
         owner = f'policy "{policy.name}"'
-        command = f"smartgw policies show {policy.name}"
+        command = shell(t"smartgw policies show {policy.name}")
         if policy.tenant != DEFAULT_TENANT:
             command += f" --tenant {policy.tenant}"
     elif (app_id := app_of_rules_key(key)) and app_id != PLATFORM:
         owner = f'the rules of app "{app_id}"'
-        command = f"smartgw apps rules show {shlex.quote(app_id)}"
+        command = shell(t"smartgw apps rules show {app_id}")
         subject = Subject(SubjectKind.APP, app_id)
     else:
         owner = "the global plugins"

@@ -5,7 +5,6 @@ API keys or budgets.
 """
 
 import asyncio
-import shlex
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 
@@ -32,10 +31,11 @@ from smartgw.routing.app_config import AppState
 from smartgw.state.config_state import ConfigState
 from smartgw.state.kinds import key_of
 from smartgw.telemetry.problem import MAX_PROBLEMS, Finding, Subject, SubjectKind
+from smartgw_hosts.shell import shell
 
 
 def _make_internal_command(app_id: str) -> str:
-    return f"smartgw apps set {shlex.quote(app_id)} --exposure internal"
+    return shell(t"smartgw apps set {app_id} --exposure internal")
 
 
 def find_bypasses(desired: ConfigState) -> list[Finding]:
@@ -94,7 +94,7 @@ def _open_catalogs(state: ConfigState, deployed: str, catalogs: Sequence[App]) -
                 catalog,
                 closed,
                 description,
-                f"smartgw apps set {shlex.quote(catalog.app_id)} --callers keys",
+                shell(t"smartgw apps set {catalog.app_id} --callers keys"),
             )
 
 

@@ -50,6 +50,7 @@ from smartgw.state.config_state import (
 )
 from smartgw.state.kinds import HasFile, Record, kind_at, kind_of
 from smartgw.state.lookups import BY_APP, BY_TENANT, Lookup
+from smartgw_hosts.shell import shell
 
 
 class TenantConfig(NamedTuple):
@@ -334,8 +335,8 @@ def _check_secrets(app: App, policy: Policy) -> None:
 
 def create_policy_command(tenant: str, name: str) -> str:
     """Return the command that creates a missing policy."""
-    option = "" if tenant == DEFAULT_TENANT else f" --tenant {tenant}"
-    return f"smartgw policies create {name}{option} --user NAME"
+    option = t"" if tenant == DEFAULT_TENANT else t" --tenant {tenant}"
+    return shell(t"smartgw policies create {name}{option} --user NAME")
 
 
 def policy_keys_of(desired: ConfigState, app_id: str) -> set[str]:

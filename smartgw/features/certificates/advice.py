@@ -4,11 +4,11 @@ A failure's reason is a code, optionally followed by a colon and what the CA, th
 gateway observed. A fix may ask for a DNS change only if the gateway has looked up that record.
 """
 
-import shlex
 from typing import Final, NamedTuple
 
 from smartgw.features.certificates.probes.findings import CDN_FIXES
 from smartgw.features.domains.hints import ASK_SUPPORT, PLATFORM_FAULT
+from smartgw_hosts.shell import shell
 
 INTERNAL_ERROR: Final = "internal error"
 PAUSED: Final = "orders are paused, because the CA is not accepting them"
@@ -150,7 +150,7 @@ def retry_command(name: str, reason: str) -> str | None:
     """Return the command that repeats a failed attempt now, or None if that cannot help."""
     if not reason or _code(reason) in _NOT_RETRIED:
         return None
-    return f"smartgw certs renew {shlex.quote(name)}"
+    return shell(t"smartgw certs renew {name}")
 
 
 def _code(reason: str) -> str:

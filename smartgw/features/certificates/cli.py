@@ -2,7 +2,6 @@
 
 import argparse
 import errno
-import shlex
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
@@ -19,6 +18,7 @@ from smartgw.client.output import print_result
 from smartgw.client.parser import Command, argument
 from smartgw.client.resource import Fields, Resource
 from smartgw.features.certificates.advice import retry_command
+from smartgw_hosts.shell import shell
 from smartgw_hosts.text import read_text
 
 if TYPE_CHECKING:
@@ -45,18 +45,17 @@ _PATH: Final = "/api/v3/certificates"
 
 def _renew(args: argparse.Namespace) -> int:
     connect(args).post(f"{_PATH}/{segment(args.name)}/renew")
-    text = (
-        f"Renewal requested. To check its progress, run: smartgw certs show "
-        f"{shlex.quote(args.name)}"
-    )
+    text = shell(t"Renewal requested. To check its progress, run: smartgw certs show {args.name}")
     return print_result(args, {"name": args.name, "action": "renew"}, [text])
 
 
 def _upload(args: argparse.Namespace) -> int:
     if args.name.startswith("*.") and args.no_renew:
         args.usage_error(
-            "to upload a wildcard certificate without renewal, choose a NAME without dots, and add "
-            f"--hostname {shlex.quote(args.name)}"
+            shell(
+                t"to upload a wildcard certificate without renewal, choose a NAME without dots, "
+                t"and add --hostname {args.name}"
+            )
         )
     if not args.no_renew and (args.hostname or args.remove_hostnames or args.listener):
         args.usage_error("--hostname, --remove-hostname and --listener require --no-renew")
@@ -81,7 +80,7 @@ def _upload(args: argparse.Namespace) -> int:
     effect = "All gateways will serve it within seconds."
     is_other_served = result.get("served_by") or result["renew"] == args.no_renew
     if is_other_served or result["state"] in ("unused", "missing"):
-        effect = f"To see what visitors get, run: smartgw certs show {shlex.quote(args.name)}"
+        effect = shell(t"To see what visitors get, run: smartgw certs show {args.name}")
     lines = [f"Uploaded the certificate for {names}. {effect}"]
     if args.no_renew:
         lines.append(f"Replace it before {result['not_after']}.")
@@ -144,9 +143,8 @@ def _run_dns_provider(args: argparse.Namespace) -> int:
     elif args.provider and args.credentials and not args.remove:
         credentials = read_dns_credentials(args.credentials)
         set_dns_provider(connect(args), args.name, args.provider, credentials)
-        text = (
-            f"Stored the credentials. To follow the order, run: smartgw certs show "
-            f"{shlex.quote(args.name)}"
+        text = shell(
+            t"Stored the credentials. To follow the order, run: smartgw certs show {args.name}"
         )
     else:
         raise CommandError("pass either --provider NAME and --credentials FILE, or --remove")

@@ -1,7 +1,6 @@
 """Finds DNS records that hide an app's hostname from the wildcard of a base domain."""
 
 import asyncio
-import shlex
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
@@ -10,6 +9,7 @@ from smartgw.telemetry.problem import Finding, Subject, SubjectKind
 from smartgw_dns.zones.catalog import ZoneCatalog
 from smartgw_dns.zones.lint import Shadow, shadows
 from smartgw_dns.zones.zone import Zone
+from smartgw_hosts.shell import shell
 
 SCAN_BATCH_SIZE: Final = 1000
 """The number of names scanned before yielding to the event loop."""
@@ -52,8 +52,8 @@ class ShadowMonitor:
                     "record": f"its {', '.join(types)} record" if types else "a name below it",
                     "zone": base,
                     "app": app_id,
-                    "next": f"smartgw zones delete {base} {shlex.quote(label)} {types[0]}"
+                    "next": shell(t"smartgw zones delete {base} {label} {types[0]}")
                     if types
-                    else f"smartgw zones show {base}",
+                    else shell(t"smartgw zones show {base}"),
                 }
                 yield Finding(HOSTNAME_SHADOWED, facts, Subject(SubjectKind.DOMAIN, hostname))

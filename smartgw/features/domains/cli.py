@@ -1,7 +1,6 @@
 """`smartgw domains`: adds, checks and removes custom domains."""
 
 import argparse
-import shlex
 import time
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Final, get_args
@@ -22,6 +21,7 @@ from smartgw.client.output import print_lines, print_result
 from smartgw.client.parser import Command, argument, key_value
 from smartgw.client.resource import Resource
 from smartgw.telemetry.status_reasons import AppReason, CertificateReason
+from smartgw_hosts.shell import shell
 
 if TYPE_CHECKING:
     from smartgw.client.api_types import Domain, DomainRecord
@@ -144,7 +144,7 @@ def _update(args: argparse.Namespace) -> int:
 def _serving_line(claim: Domain) -> str:
     domain = claim["domain"]
     if not claim["mapped"]:
-        return f"{domain} is paused. To serve it, run: smartgw domains resume {shlex.quote(domain)}"
+        return f"{domain} is paused. To serve it, run: {shell(t'smartgw domains resume {domain}')}"
     if claim["redirect_to"]:
         return f"{domain} redirects to {claim['redirect_to']} while both are verified."
     return f"{domain} is served by app {claim['app_id']} while it is verified."
@@ -192,7 +192,7 @@ def _app_of(api: ApiClient, domain: str) -> str:
     if not live:
         raise CommandError(
             f"no app claims {domain}; see `smartgw apps` for the apps' own hostnames, or to add "
-            f"it, run: smartgw domains create {shlex.quote(domain)} --app APP"
+            f"it, run: {shell(t'smartgw domains create {domain} --app APP')}"
         )
     if len(live) > 1:
         apps = ", ".join(claim["app_id"] for claim in live)
@@ -208,7 +208,7 @@ def _add(args: argparse.Namespace) -> int:
     app = api.request("GET", f"/api/v3/apps/{segment(args.app)}")
     if app.status == 404:
         hint = suggestion(args.app, api.names("unknown_app"))
-        hint = hint or f"; to create it, run: smartgw apps create {shlex.quote(args.app)}"
+        hint = hint or shell(t"; to create it, run: smartgw apps create {args.app}")
         raise CommandError(f"there is no app {args.app}{hint}")
     body = {"from": args.source, "labels": dict(args.label) if args.label else None}
     query = "?force=true" if args.force else ""
@@ -301,8 +301,10 @@ def _instructions(domains: Sequence[Domain], *, show_all: bool) -> Iterator[str]
             yield from _record_lines([item for item in claim["records"] if not item["required"]])
         else:
             yield (
-                "  If the site is live elsewhere or behind a CDN, see: smartgw domains show "
-                f"{shlex.quote(claim['domain'])}"
+                shell(
+                    t"  If the site is live elsewhere or behind a CDN, see: smartgw domains show "
+                    t"{claim['domain']}"
+                )
             )
             yield ""
 
@@ -349,19 +351,17 @@ def _status_lines(claim: Domain) -> Iterator[str]:
     if status["next_step"]:
         yield f"  Next step: {status['next_step']}"
     # The status is written for the domain's owner, so it has no commands.
-    domain, app = shlex.quote(claim["domain"]), shlex.quote(claim["app_id"])
+    domain, app = claim["domain"], claim["app_id"]
     if source := claim.get("movable_from"):
-        move = (
-            f"smartgw domains create {shlex.quote(domain)} --app {app} --from {shlex.quote(source)}"
-        )
+        move = shell(t"smartgw domains create {domain} --app {app} --from {source}")
         yield f"  App {source} serves the domain. To move it, run: {move}"
     elif status["reason"] == "domain_paused":
-        yield f"  To serve it, run: smartgw domains resume {shlex.quote(domain)} --app {app}"
+        yield shell(t"  To serve it, run: smartgw domains resume {domain} --app {app}")
     elif status["reason"] in get_args(AppReason):
-        yield f"  For details, run: smartgw apps show {app}"
+        yield shell(t"  For details, run: smartgw apps show {app}")
     elif status["reason"] in get_args(CertificateReason):
         if status["reason"] != "certificate_pending":
-            yield f"  For details, run: smartgw certs show {shlex.quote(domain)}"
+            yield shell(t"  For details, run: smartgw certs show {domain}")
     elif any(check["reason"] == "gateway_resolver" for check in claim["checks"].values()):
         yield "  For details, run: smartgw status"
 

@@ -23,6 +23,7 @@ from smartgw.state.interface import ChangeRefused
 from smartgw_hosts.nats_client.credentials import is_account_key
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.ids import check_cluster_id
+from smartgw_hosts.shell import shell
 
 MAX_CLOCK_SKEW_SECONDS: Final = 10.0
 """Forward tokens, leases and certificates all assume that the machines' clocks roughly agree."""
@@ -94,7 +95,9 @@ def check_record(machine: Machine) -> None:
 def check_vacancy(membership: Membership, machine_id: str, address: str, ports: Ports) -> None:
     """Check that the installation can accept a new machine with this ID and external address."""
     for other in membership.machines:
-        fix = f"If that machine is gone, run on a gateway: smartgw gateways remove {other.id}"
+        fix = shell(
+            t"If that machine is gone, run on a gateway: smartgw gateways remove {other.id}"
+        )
         if other.id == machine_id:
             raise ChangeRefused(
                 "duplicate_machine",
@@ -120,19 +123,20 @@ def check_no_change(membership: Membership, *, besides: str | None = None) -> No
             raise ChangeRefused(
                 "change_in_progress",
                 f'The machine "{machine.id}" is still {machine.state}. Try again when `smartgw '
-                f"gateways` no longer shows that, or if the machine is down, run on a gateway: "
-                f"smartgw gateways remove {machine.id}",
+                "gateways` no longer shows that, or if the machine is down, run on a gateway: "
+                f"{shell(t'smartgw gateways remove {machine.id}')}",
             )
 
 
 def check_not_last(membership: Membership, machine: Machine) -> None:
     """Check that the installation outlives a machine."""
     if all(other.id == machine.id for other in membership.active):
+        domain = membership.installation.domain
         raise ChangeRefused(
             "last_machine",
             f'"{machine.id}" is the last machine of the installation. To permanently delete the '
-            "installation with all its apps, keys and certificates, run: smartgw gateways leave "
-            f"--delete-installation {membership.installation.domain}",
+            "installation with all its apps, keys and certificates, run: "
+            f"{shell(t'smartgw gateways leave --delete-installation {domain}')}",
         )
 
 
@@ -142,8 +146,8 @@ def check_others_running(membership: Membership, machine: Machine, running: Cont
         if other.id != machine.id and other.id not in running:
             raise ChangeRefused(
                 "machine_down",
-                f'The machine "{other.id}" is not responding. Start it, or if it is gone for good, '
-                f"first run: smartgw gateways remove {other.id}",
+                f'The machine "{other.id}" is not responding. Start it, or if it is gone for '
+                f"good, first run: {shell(t'smartgw gateways remove {other.id}')}",
             )
 
 

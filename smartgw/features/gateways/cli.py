@@ -12,6 +12,7 @@ from smartgw.client.output import duration, field_lines, print_result, print_sec
 from smartgw.client.parser import Argument, Command, argument
 from smartgw.client.resource import Columns, item_table
 from smartgw.features.hosts.cli.drain import GATEWAY_ACTIONS
+from smartgw_hosts.shell import shell
 
 if TYPE_CHECKING:
     from smartgw.client.api_types import Gateway, GatewayCredentials, GatewayResource
@@ -106,7 +107,7 @@ def _add(args: argparse.Namespace) -> int:
     check_tenants(api, *args.tenant)
     response = api.create(_path(args), _fields_from_args(args))
     if response.status == 412:
-        hint = f"to get a new token, run: smartgw gateways rotate-token {args.gateway}"
+        hint = shell(t"to get a new token, run: smartgw gateways rotate-token {args.gateway}")
         raise CommandError(f"{args.gateway} is already registered; {hint}")
     result: GatewayCredentials = response_body(response, (201,))
     return print_secret(args, result, result["token"], _settings(result, api.gateway))

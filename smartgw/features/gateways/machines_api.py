@@ -1,6 +1,5 @@
 """The API that takes the machine of a gateway out of the installation."""
 
-import shlex
 from collections.abc import Set
 from dataclasses import replace
 from typing import Final
@@ -37,6 +36,7 @@ from smartgw.state.effects import Effect
 from smartgw.state.interface import ChangeRefused, warn
 from smartgw.telemetry.readiness import Phase
 from smartgw_hosts.protocol.ids import ANY_CLUSTER
+from smartgw_hosts.shell import shell
 
 MAX_AFFECTED_APPS: Final = 1_000
 
@@ -259,11 +259,10 @@ class MachinesApi(Endpoints, tag="gateways"):
             is_tied = len(clusters) < len(remaining)
             where = f", and has no other in its owner cluster {owner}" if is_tied else ""
             lost = "a host" if is_tied else "its only host"
-            option = f" --cluster {owner}" if is_tied else ""
+            option = t" --cluster {owner}" if is_tied else t""
             message = (
                 f"app {app_id} loses {lost} when {machine.id} leaves{where}; to serve it "
-                "from another machine, run: "
-                f"smartgw invite host --app {shlex.quote(app_id)}{option}"
+                "from another machine, run: " + shell(t"smartgw invite host --app {app_id}{option}")
             )
             warn(state, Effect(app_key(app_id), "removed", message))
 

@@ -16,6 +16,7 @@ from smartgw.state.problems import CHANGES_BLOCKED
 from smartgw.state.quorum import LostQuorum
 from smartgw.telemetry.problem import Finding, ProblemKey, Severity, Subject, SubjectKind
 from smartgw_hosts.protocol.addresses import format_authority
+from smartgw_hosts.shell import shell
 
 QUORUM = Subject(SubjectKind.NATS, "quorum")
 type Targets = Mapping[str, str | None]
@@ -129,7 +130,7 @@ def _successor(membership: Membership, health: NatsHealth, targets: Targets) -> 
 
 def remove_command(membership: Membership, lost: Collection[str], target: str | None) -> str:
     """Return the command that removes the `lost` machines, and gives their apps to `target`."""
-    command = f"smartgw gateways remove {' '.join(lost)}"
+    command = shell(t"smartgw gateways remove {list(lost)}")
     clusters = {machine.cluster for machine in membership.active}
     remaining = {machine.cluster for machine in membership.active if machine.id not in lost}
     if 1 < len(remaining) < len(clusters):

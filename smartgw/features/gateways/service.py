@@ -21,6 +21,7 @@ from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.interface import ChangeRefused
 from smartgw.state.kinds import Record, key_of, kind_of
 from smartgw.state.settings import SETTINGS_KEY, SharedSettings, stored_settings
+from smartgw_hosts.shell import shell
 
 
 def membership_of(state: ConfigState) -> Membership | None:
@@ -94,9 +95,9 @@ def check_installation_names(state: ConfigState, change: StateChange) -> None:
 
 def replacement_hint(old: str, new: str) -> str:
     """Return the advice on how to replace the installation's domain."""
-    return (
-        f"to replace the domain, run: smartgw config set base_domains+={new} base_domains-={old} "
-        f"hostnames+=api.{new} hostnames-=api.{old}"
+    return shell(
+        t"to replace the domain, run: smartgw config set base_domains+={new} "
+        t"base_domains-={old} hostnames+=api.{new} hostnames-=api.{old}"
     )
 
 

@@ -26,6 +26,7 @@ from smartgw.settings.gateway import Settings
 from smartgw_hosts.protocol.addresses import parse_address
 from smartgw_hosts.protocol.messages import APP_UNRESPONSIVE, RejectionReason
 from smartgw_hosts.resolver import CachingResolver
+from smartgw_hosts.shell import shell
 from smartgw_hosts.tunnel.inventory import split_host_id
 
 _BATCH_SIZE: Final = 128
@@ -362,7 +363,7 @@ def with_drain_state(record: HostRecord, drained: Collection[str]) -> HostRecord
     drained_id = _drained_id(record.host_id, drained)
     if drained_id is None or record.state is not HostState.HEALTHY:
         return record
-    undo = f"smartgw hosts undrain {drained_id}"
+    undo = shell(t"smartgw hosts undrain {drained_id}")
     return replace(record, state=HostState.DRAINED, reason=f"by an operator; {undo}", detail="")
 
 

@@ -15,6 +15,7 @@ from smartgw.client.errors import CommandError
 from smartgw.client.output import duration, listing, print_lines, print_result, with_label
 from smartgw.client.parser import Command, argument, int_in_range
 from smartgw.client.resource import Columns, item_table
+from smartgw_hosts.shell import shell
 
 if TYPE_CHECKING:
     from smartgw.client.api_types import (
@@ -159,8 +160,7 @@ def _wait_for_rollout(
             if timeout is not None and time.monotonic() > started_at + timeout:
                 raise CommandError(
                     f"stopped waiting after {timeout} s, but the rollout is still in progress; "
-                    "see: "
-                    f"smartgw rollouts show {rollout['id']}"
+                    f"see: {shell(t'smartgw rollouts show {rollout["id"]}')}"
                 )
             answers = [
                 gateway["status"]
@@ -233,16 +233,19 @@ def _lines(rollout: RolloutView) -> Iterator[str]:
         yield from listing(headings, rows, "no gateways remain")
     if hidden:
         yield f"Not listed: {pluralize(hidden, 'gateway')} operated by the platform."
-    steps = [f"smartgw rollouts {action} {rollout['id']}" for action in rollout["actions"]]
+    steps = [shell(t"smartgw rollouts {action} {rollout['id']}") for action in rollout["actions"]]
     if steps:
         silent = (
             gateway["gateway"] for gateway in rollout["gateways"] if gateway["status"] == "silent"
         )
-        steps += (f"smartgw rollouts exclude {rollout['id']} {name}" for name in silent)
+        steps += (shell(t"smartgw rollouts exclude {rollout['id']} {name}") for name in silent)
     if steps:
         yield from ("", f"Next: {steps[0]}", *(f"  or: {step}" for step in steps[1:]))
     elif rollout["has_edit"]:
-        yield from ("", f"To correct its edit: smartgw rollouts export {rollout['id']} > edit.json")
+        yield from (
+            "",
+            shell(t"To correct its edit: smartgw rollouts export {rollout['id']} > edit.json"),
+        )
     elif rollout["state"] == "complete" and (offer := rollout.get("rollback")):
         yield from ("", _rollback_advice(rollout["generation"], offer))
 

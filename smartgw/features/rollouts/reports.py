@@ -16,6 +16,7 @@ from smartgw.control.health.heartbeat import (
 from smartgw.features.rollouts.data.traffic import VariantCount, total
 from smartgw.features.rollouts.machine import ActionRejected, RolloutMachine, is_pause_over
 from smartgw.features.rollouts.records import Rollout, RolloutState, WaveStatus, participates
+from smartgw_hosts.shell import shell
 
 _REPORTS_PER_SECOND: Final = 25
 """Combined report rate of all gateways during a rollout. Every gateway verifies every report."""
@@ -165,10 +166,10 @@ class ReportTracker:
         if new.requests >= needed:
             return ""
         return (
-            f"{new.requests:,} of the {needed:,} requests needed for "
-            "automatic promotion (min_requests) have used the new rules in wave "
-            f"{rollout.progress.wave}; wait for more traffic, or promote it manually with: "
-            f"smartgw rollouts promote {rollout.id}"
+            f"{new.requests:,} of the {needed:,} requests needed for automatic promotion "
+            f"(min_requests) have used the new rules in wave {rollout.progress.wave}; wait for "
+            "more traffic, or promote it manually with: "
+            f"{shell(t'smartgw rollouts promote {rollout.id}')}"
         )
 
     def remote_gateways(self) -> dict[str, Collection[str]]:

@@ -9,6 +9,7 @@ from smartgw.state.credentials import credential_of, find_credentials
 from smartgw.state.interface import ChangeRefused
 from smartgw.state.kinds import Credential, Record, all_kinds
 from smartgw.state.lookups import BY_TENANT
+from smartgw_hosts.shell import shell
 
 
 def credentials_of(state: ConfigState, tenant: str) -> dict[str, Credential]:
@@ -68,8 +69,8 @@ def check_tenant_reuse(state: ConfigState, change: StateChange) -> None:
             if is_tenant_deleted(state, name) and tenant_key(name) not in state.records:
                 raise ChangeRefused(
                     "name_taken",
-                    f"tenant {name} was deleted; choose a new name, or to inherit its usage, "
-                    f"first run: smartgw tenants create {name} --force",
+                    f"tenant {name} was deleted; choose a new name, or to inherit its usage, first "
+                    f"run: {shell(t'smartgw tenants create {name} --force')}",
                     {"tenant": name},
                 )
 
@@ -86,13 +87,14 @@ def check_tenant_deletion(state: ConfigState, change: StateChange) -> None:
         if tenant.suspended:
             raise ChangeRefused(
                 "in_use",
-                f"deleting tenant {name} would lift its suspension; run `smartgw tenants delete "
-                f"{name}` to revoke its credentials, or `smartgw tenants resume {name}`",
+                f"deleting tenant {name} would lift its suspension; run "
+                f"`{shell(t'smartgw tenants delete {name}')}` to revoke its credentials, or "
+                f"`{shell(t'smartgw tenants resume {name}')}`",
             )
         owned = {*credentials_of(state, name), *records_of(state, name)}
         if owned - change.keys():
             raise ChangeRefused(
                 "in_use",
                 f"tenant {name} still has credentials, secrets, policies or budget groups; to "
-                f"delete it with them, run: smartgw tenants delete {name}",
+                f"delete it with them, run: {shell(t'smartgw tenants delete {name}')}",
             )

@@ -1,6 +1,5 @@
 """Detects rate-limited clients in the last minute's traffic."""
 
-import shlex
 from collections.abc import Callable, Mapping
 from typing import Final
 
@@ -9,6 +8,7 @@ from smartgw.control.health.problems import CLIENTS_RATE_LIMITED
 from smartgw.features.traffic.recorder import Recorder, TallyTable
 from smartgw.telemetry.problem import Finding, Severity, Subject, SubjectKind
 from smartgw.telemetry.traffic_counts import TrafficCounts
+from smartgw_hosts.shell import shell
 
 RATE_LIMIT_QUIET_SECONDS: Final = 5.0
 """A client is no longer reported once none of its requests has been rate limited for this long."""
@@ -64,13 +64,12 @@ class Detector:
 def _rate_limited_finding(
     app_id: str, clients: Mapping[str, int], requests: int, limit: int, plugin_cause: str
 ) -> Finding:
-    quoted = shlex.quote(app_id)
     if plugin_cause:
         note = f" ({plugin_cause})"
-        fix = f"the plugin's limit in the app's rules: smartgw apps rules show {quoted}"
+        fix = shell(t"the plugin's limit in the app's rules: smartgw apps rules show {app_id}")
     elif app_id:
         note = f" (limit: {limit} per minute)"
-        fix = f"the limit: smartgw apps set {quoted} --limit N"
+        fix = shell(t"the limit: smartgw apps set {app_id} --limit N")
     else:
         note = ""
         fix = "the limit that the responses name. To list the limits: smartgw config show"

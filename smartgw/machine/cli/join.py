@@ -7,7 +7,6 @@ the installation, and because it saves the membership last.
 
 import argparse
 import os
-import shlex
 import sys
 import time
 from collections.abc import Callable, Iterator
@@ -63,6 +62,7 @@ from smartgw.machine.supervisor.uninstall import uninstall
 from smartgw_hosts import keyfile
 from smartgw_hosts.files import remove_file, write_atomic
 from smartgw_hosts.protocol.identity import SEED_BYTES, Identity
+from smartgw_hosts.shell import shell
 
 EXAMPLES: Final = """\
 Create the token on an existing gateway with `smartgw invite gateway`. The command checks the ports,
@@ -169,8 +169,10 @@ def _prepare_return(
     membership, _ = _after_rotation(lambda: _check(args, directory, plan, gateway, invitation))
     if membership.installation.id != saved.installation.id:
         raise CommandError(
-            "this machine has the files of another installation; to delete them, run `smartgw "
-            f"gateways leave --dir {directory.root}` first"
+            shell(
+                t"this machine has the files of another installation; to delete them, run `smartgw "
+                t"gateways leave --dir {directory.root}` first"
+            )
         )
     rejoin.confirm(args, directory)
     rejoin.discard(directory, options)
@@ -211,7 +213,7 @@ def _resume(
         return None
     machine_id, membership = saved
     machine = MembershipOverrides(directory).with_addresses(membership).machine(machine_id)
-    start_over = f"run `smartgw gateways leave --dir {shlex.quote(str(directory.root))}` first"
+    start_over = shell(t"run `smartgw gateways leave --dir {directory.root}` first")
     if read_departure(directory) in (Departure.OUTDATED, Departure.COPY):
         raise CommandError(explain_departure(directory))
     if machine is None or machine.state in ("leaving", "removed"):
@@ -371,9 +373,9 @@ def _check_reachable(other: Machine, own_cluster: str) -> None:
             if port == other.ports.peers or not isinstance(error, ConnectionRefusedError):
                 raise Unreachable(
                     f'cannot reach the machine "{other.id}" at {address}, TCP port {port} '
-                    f"({error.strerror or error}). Open the port to this machine in its "
-                    "firewall, or if it is gone for good, run on a gateway: smartgw gateways "
-                    f"remove {other.id}"
+                    f"({error.strerror or error}). Open the port to this machine in its firewall, "
+                    "or if it is gone for good, run on a gateway: "
+                    f"{shell(t'smartgw gateways remove {other.id}')}"
                 ) from None
 
 

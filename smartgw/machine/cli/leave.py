@@ -25,6 +25,7 @@ from smartgw.machine.supervisor.pinned import PinnedGateway
 from smartgw.machine.supervisor.systemd import start_command
 from smartgw.machine.supervisor.uninstall import uninstall
 from smartgw.state.interface import ChangeRefused
+from smartgw_hosts.shell import shell
 
 EXAMPLES: Final = """\
 Drains this machine's gateway, moves its copy of the shared state to the other machines, stops its
@@ -113,10 +114,10 @@ def _leave(
         status = read_status(directory)
         if status is None or not status.api:
             raise CommandError(
-                "this machine's gateway is not running. "
-                f"Start it with `{start_command(directory)}`. "
-                f"Otherwise, run `smartgw gateways remove {machine.id}` on another gateway, "
-                "and then `smartgw gateways leave --force` here."
+                "this machine's gateway is not running. Start it with "
+                f"`{start_command(directory)}`. Otherwise, run "
+                f"`{shell(t'smartgw gateways remove {machine.id}')}` on another gateway, and then "
+                "`smartgw gateways leave --force` here."
             )
         api = ApiClient(ApiEndpoint(status.api, timeout=60.0))
         path = f"/api/v3/gateways/{machine.id}/leave"
@@ -190,7 +191,9 @@ def _summary(args: argparse.Namespace, membership: Membership, machine_id: str) 
     else:
         yield f'The keys and data of "{machine_id}" were deleted.'
         if any(other.id != machine_id for other in membership.machines):
-            yield f"If the other machines list it, run there: smartgw gateways remove {machine_id}"
+            yield shell(
+                t"If the other machines list it, run there: smartgw gateways remove {machine_id}"
+            )
     if machine is not None:
         yield from dns_removal_lines(membership, [machine])
 

@@ -2,7 +2,6 @@
 
 import argparse
 import json
-import shlex
 import sys
 from contextlib import suppress
 from dataclasses import asdict
@@ -18,6 +17,7 @@ from smartgw.features.gateways.records import Machine
 from smartgw.machine.supervisor.local_hosts import LocalHost
 from smartgw.machine.supervisor.uninstall import uninstall
 from smartgw.machine.supervisor.workers import configured_workers
+from smartgw_hosts.shell import shell
 
 
 def inherit_options(
@@ -71,7 +71,7 @@ def confirm(args: argparse.Namespace, directory: MachineDirectory) -> None:
     ]
     lines += (
         f'It no longer serves "{host.app}". Once that app\'s data is up to date, run: '
-        f"smartgw init --app {shlex.quote(host.app)}={host.url}"
+        f"{shell(t'smartgw init --app {host.app}={host.url}')}"
         for host in LocalHost.load_all(directory).values()
     )
     report(lines, sys.stderr)

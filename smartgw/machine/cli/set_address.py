@@ -39,6 +39,7 @@ from smartgw.machine.supervisor.preflight import (
     resolve_wildcard,
 )
 from smartgw.machine.supervisor.start import check_config
+from smartgw_hosts.shell import shell
 from smartgw_hosts.text import read_text
 
 
@@ -200,7 +201,8 @@ def _obstacle(directory: MachineDirectory, membership: Membership, new: Machine)
         "The addresses are saved, and take effect when most machines are connected.\n"
         "If the others are down, wait for them or take over, as `smartgw status` explains.\n"
         f"No response from {', '.join(absent)}. On each machine whose address has changed, run:\n"
-        f"  smartgw gateways set-address --address ADDRESS --peer {new.id}={new.address}"
+        "  "
+        f"{shell(t'smartgw gateways set-address --address ADDRESS --peer {new.id}={new.address}')}"
     )
 
 

@@ -17,6 +17,7 @@ from smartgw.machine.supervisor import systemd
 from smartgw.machine.supervisor.main import load_machine
 from smartgw.machine.supervisor.start import explain_missing_gateway, wait_until_ready
 from smartgw.machine.supervisor.upgrade import UpgradeRequest
+from smartgw_hosts.shell import shell
 lazy from smartgw_hosts.version import own_release
 
 EXAMPLES = """\
@@ -52,7 +53,7 @@ def run(args: argparse.Namespace) -> int:
         if machine.state in ("joining", "leaving"):
             raise CommandError(
                 f"{machine.id} is {machine.state}; wait until it has finished, or run: "
-                f"smartgw gateways remove {machine.id}"
+                f"{shell(t'smartgw gateways remove {machine.id}')}"
             )
     request = UpgradeRequest(id=secrets.token_hex(8), python=sys.executable)
     request.send(directory)

@@ -3,7 +3,6 @@
 import asyncio
 import os
 import secrets
-import shlex
 import socket
 import sys
 import time
@@ -36,6 +35,7 @@ from smartgw_hosts.joining.token import JoinToken
 from smartgw_hosts.protocol.addresses import Address
 from smartgw_hosts.protocol.identity import SEED_BYTES
 from smartgw_hosts.resolver import app_lookup
+from smartgw_hosts.shell import shell
 from smartgw_hosts.sidecar.options import expand_port
 from smartgw_hosts.sidecar.provider import Provider
 from smartgw_hosts.sidecar.upstream import AppPool
@@ -181,10 +181,9 @@ def connect_app(
     elif host is not None and not exists:
         _warn(
             f"{app.name} was deleted and is not served; undo that with `smartgw rollback "
-            f"GENERATION` (see `smartgw history {shlex.quote(app.name)}`), or "
-            f"create it again with `smartgw apps create {shlex.quote(app.name)}` "
-            "(add --policy NAME to keep it private) and repeat this "
-            "command while the gateway is running"
+            f"GENERATION` (see `{shell(t'smartgw history {app.name}')}`), or create it again with "
+            f"`{shell(t'smartgw apps create {app.name}')}` (add --policy NAME to keep it private) "
+            "and repeat this command while the gateway is running"
         )
         return []
     elif host is not None and _is_in_foreground(directory):
@@ -207,8 +206,8 @@ def connect_app(
         elif tenant := api.get(path)["tenant"]:
             _warn(
                 f"{app.name} was not connected, because it belongs to tenant {tenant}; choose "
-                f"another name, or connect it with `smartgw invite host --app "
-                f"{shlex.quote(app.name)}`"
+                "another name, or connect it with "
+                f"`{shell(t'smartgw invite host --app {app.name}')}`"
             )
             return []
         host = None
@@ -233,7 +232,7 @@ def _sites(record: AppResource, app: AppOption, host: LocalHost, machine: Machin
     if missing := [name for name in app.hostnames if name not in served]:
         _warn(
             f"{app.name} was set up earlier, so {', '.join(missing)} was not added; run: "
-            f"smartgw apps set {shlex.quote(app.name)} --hostnames {shlex.join(missing)}"
+            f"{shell(t'smartgw apps set {app.name} --hostnames {missing}')}"
         )
     return [
         Site(app=app, host_id=host.id, hostname=name, url=https_url(name, machine), access=access)
@@ -313,7 +312,7 @@ def watch(
                 problem = _diagnose(api, site)
             if problem == "" and not reported and time.monotonic() > deadline:
                 problem = (
-                    f"{site.url} is not served yet; run `smartgw explain {shlex.quote(site.url)}`"
+                    f"{site.url} is not served yet; run `{shell(t'smartgw explain {site.url}')}`"
                 )
             if problem is None:
                 del pending[site]

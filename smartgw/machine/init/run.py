@@ -4,7 +4,6 @@ import argparse
 import asyncio
 import math
 import os
-import shlex
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, replace
@@ -58,6 +57,7 @@ from smartgw.state.settings import SharedSettings
 from smartgw_certs.dns_provider import DnsProvider, ProviderFailed
 from smartgw_hosts import keyfile
 from smartgw_hosts.files import remove_file, write_atomic
+from smartgw_hosts.shell import shell
 
 _DEFAULT_CLUSTER: Final = "main"
 
@@ -342,7 +342,7 @@ def _print_summary(
     # Commands are printed unwrapped, so that they can be copied.
     sudo = "sudo " if os.environ.get("SUDO_UID") else ""
     is_default = directory.root == machine_directory(None)
-    option = "" if is_default else f" --dir {shlex.quote(str(directory.root))}"
+    option = "" if is_default else shell(t" --dir {directory.root}")
     print_result(args, summary, lines)
     if not args.json:
         if installation.domain != NO_DOMAIN and _uses_local_ca(installation, settings):
@@ -379,7 +379,7 @@ def _dns_lines(
     if public := unconfirmed_public_address(machine, resolved):
         yield f"*.{installation.domain} points to {public}, but this machine did not answer there."
         yield "If that is its public address, open ports 80 and 443 in its firewall, and then run:"
-        yield f"  smartgw gateways set-address --public-address {public}"
+        yield shell(t"  smartgw gateways set-address --public-address {public}")
         yield "Otherwise, change DNS as follows."
     what, when = (
         ("this DNS record", "it exists")

@@ -26,6 +26,7 @@ from smartgw.machine.supervisor.dns_addresses import dns_listen_ips
 from smartgw.machine.supervisor.nats.server import is_address_current
 from smartgw.machine.supervisor.services import GATEWAY
 from smartgw.machine.supervisor.steps import LocalMachine
+from smartgw_hosts.shell import shell
 from smartgw_hosts.tasks import cancel_and_wait
 
 GRACE_SECONDS: Final = 10.0
@@ -126,12 +127,12 @@ class AddressFollower:
             address = _likely_successor(self.record.address) or "ADDRESS"
             return {
                 "why": f"none of its interfaces has {self.record.address}",
-                "command": f"smartgw gateways set-address --address {address}",
+                "command": shell(t"smartgw gateways set-address --address {address}"),
             }
         if (public := self._new_public_address) and public != self.in_use.public_address:
             return {
                 "why": f"DNS leads to it at {public} instead of {self.in_use.public_address}",
-                "command": f"smartgw gateways set-address --public-address {public}",
+                "command": shell(t"smartgw gateways set-address --public-address {public}"),
             }
         return {}
 

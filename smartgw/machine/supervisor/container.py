@@ -4,7 +4,6 @@ import asyncio
 import json
 import logging
 import secrets
-import shlex
 import sys
 import time
 from abc import ABC, abstractmethod
@@ -38,6 +37,7 @@ from smartgw.machine.supervisor.token_store import REQUEST, TokenSharing, load_b
 from smartgw_hosts.joining.token import JoinToken
 from smartgw_hosts.protocol.addresses import format_authority, parse_address
 from smartgw_hosts.protocol.identity import PublicKey
+from smartgw_hosts.shell import shell
 from smartgw_hosts.tasks import cancel_and_wait
 
 SYNC_SECONDS: Final = 4.0
@@ -173,9 +173,8 @@ def _store_policy(api: ApiEndpoint, path: Path, previous_text: str | None) -> st
         if response.status not in (200, 201):
             message = f"{path}: {response.error}"
             if response.detail("reason") == "needs_force":
-                message += (
-                    f"; run: smartgw policies set {name} --tenant {tenant} -f "
-                    f"{shlex.quote(str(path))} --force"
+                message += shell(
+                    t"; run: smartgw policies set {name} --tenant {tenant} -f {path} --force"
                 )
             raise CommandError(message)
     return text

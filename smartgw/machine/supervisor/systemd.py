@@ -1,7 +1,6 @@
 """The systemd unit that runs the supervisor."""
 
 import os
-import shlex
 import subprocess
 import sys
 import time
@@ -28,6 +27,7 @@ from smartgw.features.gateways.local.directory import MachineDirectory
 from smartgw.features.gateways.local.status import read_status
 from smartgw.machine.supervisor.services import smartgw_command
 from smartgw_hosts.files import write_atomic
+from smartgw_hosts.shell import shell
 
 UNIT: Final = "smartgw.service"
 UNIT_FILE: Final = Path("/etc/systemd/system") / UNIT
@@ -115,7 +115,7 @@ def start_command(directory: MachineDirectory) -> str:
     """Return the command that starts the machine in `directory`."""
     if is_installed(directory):
         return "sudo systemctl start smartgw"
-    command = f"smartgw run --dir {shlex.quote(str(directory.root))}"
+    command = shell(t"smartgw run --dir {directory.root}")
     if directory.root == SYSTEM_DIRECTORY and is_available() and not UNIT_FILE.exists():
         # In the foreground, the machine would stop when the operator logs out.
         return f"sudo {command} --install"

@@ -3,7 +3,6 @@
 import argparse
 import getpass
 import os
-import shlex
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -17,6 +16,7 @@ from smartgw.client.files import read_file
 from smartgw.client.output import report
 from smartgw.proxy.plugins.scrypt import SALT_BYTES, hash_password, password_warning
 from smartgw.routing.rules.plugin_entry import check_policy_name
+from smartgw_hosts.shell import shell
 
 if TYPE_CHECKING:
     from smartgw.client.api_types import AppResource
@@ -111,16 +111,16 @@ def prepared_policy(
     if (user := user_of(option)) is None:
         yield option
         return
-    tenant_option = "" if tenant in (None, DEFAULT_TENANT) else f" --tenant {tenant}"
+    tenant_option = t"" if tenant in (None, DEFAULT_TENANT) else t" --tenant {tenant}"
     try:
         path = f"/api/v3/policies/{check_policy_name(app_id)}"
     except ValueError:
         raise CommandError(
             f"a policy cannot be named after {app_id}; create one, and pass its name to --policy: "
-            f"smartgw policies create POLICY{tenant_option} --user {shlex.quote(user)}"
+            + shell(t"smartgw policies create POLICY{tenant_option} --user {user}")
         ) from None
     path += f"?{urlencode({'tenant': tenant})}" if tenant else ""
-    command = f"smartgw policies set {shlex.quote(app_id)}{tenant_option} --user NAME"
+    command = shell(t"smartgw policies set {app_id}{tenant_option} --user NAME")
     current = api.request("GET", path)
     if current.status == 404:
         plugins = [{"sign_in": {"users": {user: read_hash(user)}}}]
@@ -158,7 +158,7 @@ def attach_policy(
     if app["policy"] not in (None, app_id if user_of(policy) else policy):
         raise CommandError(
             f"{app_id} has policy {app['policy']}; pass --policy {app['policy']}, or first run: "
-            f"smartgw apps set {shlex.quote(app_id)} --policy {shlex.quote(policy)}"
+            f"{shell(t'smartgw apps set {app_id} --policy {policy}')}"
         )
     with prepared_policy(api, policy, app_id, tenant=app["tenant"], read_hash=read_hash) as name:
         if app["policy"] is None:
@@ -176,4 +176,4 @@ def access_lines(app: AppResource) -> Iterator[str]:
     yield f'App "{app["app_id"]}" is {access_level(app)}. {app["access"]["message"]}'
     if app["access"]["level"] == "public":
         yield "To require a password, run:"
-        yield f"  smartgw apps set {shlex.quote(app['app_id'])} --policy user:NAME"
+        yield shell(t"  smartgw apps set {app['app_id']} --policy user:NAME")

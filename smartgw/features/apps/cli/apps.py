@@ -2,7 +2,6 @@
 
 import argparse
 import re
-import shlex
 from contextlib import ExitStack
 from functools import cache
 from typing import TYPE_CHECKING, Any, Final
@@ -21,6 +20,7 @@ from smartgw.features.apps.cli.access import access_level, prepared_policy
 from smartgw.features.apps.cli.move import MOVE
 from smartgw.features.apps.cli.options import DEFAULTS, OPTIONS, STATES
 from smartgw.features.apps.holders import LABELED_POLICY
+from smartgw_hosts.shell import shell
 
 if TYPE_CHECKING:
     from smartgw.client.api_types import AppResource
@@ -115,7 +115,7 @@ def _show(args: argparse.Namespace) -> int:
         "hostnames": app["served"],
         "owner": live["owner"] or app["owner"],
         "models": app["catalog"] and list(app["catalog"]["models"]),
-        "rules": rules and f"{routes}: smartgw apps rules show {shlex.quote(args.name)}",
+        "rules": rules and f"{routes}: {shell(t'smartgw apps rules show {args.name}')}",
     }
     shown = {name: value for name, value in facts.items() if value} | _changed_settings(app)
     if "max_body" in shown and app["max_body"] is not None:
@@ -185,9 +185,7 @@ def _write(args: argparse.Namespace) -> int:
     if app["status"]["reason"] in ("tenant_suspended", "app_moving"):
         lines.append(app["status"]["message"])
     if args.action == "create":
-        lines.append(
-            f"To connect its server, run: smartgw invite host --app {shlex.quote(args.name)}"
-        )
+        lines.append(shell(t"To connect its server, run: smartgw invite host --app {args.name}"))
     return print_write_result(args, app, lines)
 
 

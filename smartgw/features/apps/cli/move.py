@@ -1,7 +1,6 @@
 """`smartgw apps move`: changes the owner of an app."""
 
 import argparse
-import shlex
 import sys
 import threading
 import time
@@ -12,6 +11,7 @@ from smartgw.client.client import TIMEOUT, ApiClient, Unreachable, action, conne
 from smartgw.client.errors import CommandError
 from smartgw.client.output import print_result, report
 from smartgw.client.parser import argument
+from smartgw_hosts.shell import shell
 
 if TYPE_CHECKING:
     from smartgw.client.api_types import Move, UnconfirmedGateway
@@ -65,9 +65,9 @@ def _with_retries(step: Callable[[], Move]) -> Move:
 def _move(api: ApiClient, path: str, args: argparse.Namespace) -> Move:
     """Repeat the request until the move is held or complete, and show what it is waiting for."""
     body = {"to": args.to, "hold": args.hold, "force": args.force}
-    unfinished = (
-        f"Writes may still be paused. Run the command again to continue, or cancel the move with: "
-        f"smartgw apps move {shlex.quote(args.app)} --abort"
+    unfinished = shell(
+        t"Writes may still be paused. Run the command again to continue, or cancel the move "
+        t"with: smartgw apps move {args.app} --abort"
     )
     if args.force:
         report([f"Warning: --force does not wait for every gateway. {_FORCE_RISK}"], sys.stderr)
@@ -128,7 +128,7 @@ def _pin_note(move: Move) -> str:
 
 def _summary(args: argparse.Namespace, move: Move) -> Iterator[str]:
     owner = "any cluster" if move["owner"] == "any" else move["owner"] or "this cluster"
-    command = f"smartgw apps move {shlex.quote(args.app)}"
+    command = shell(t"smartgw apps move {args.app}")
     if move["unconfirmed"]:
         yield "Continued without confirmation from:"
         yield from _gateway_lines(move["unconfirmed"])

@@ -19,6 +19,7 @@ from smartgw.client.parser import Command, argument, argument_type
 from smartgw.client.resource import Resource, query_parameters
 from smartgw.client.wait import GUARD_FORCE, WAIT_OPTIONS, connect_for_write, print_write_result
 from smartgw.features.apps.cli.access import check_username, read_password_hash
+from smartgw_hosts.shell import shell
 
 if TYPE_CHECKING:
     from smartgw.client.api_types import NamedPolicy, PolicyDetails
@@ -218,7 +219,7 @@ def _set(args: argparse.Namespace) -> int:
     response = api.request("PUT", _path(args, query), text.encode(), headers, intended=intended)
     result = api.result(response)
     if not old:
-        hint = f"To use it, run: smartgw apps set APP --policy {shlex.quote(args.name)}"
+        hint = shell(t"To use it, run: smartgw apps set APP --policy {args.name}")
         lines = [f"Created policy {args.name}. {hint}", *changes[-1:]]
     elif old == document["plugins"]:
         lines = [f"Policy {args.name} is unchanged.", *changes]

@@ -30,6 +30,7 @@ from smartgw.features.credentials.tokens.records import ApiToken
 from smartgw.state.disk.bundle import POLL_SECONDS
 from smartgw.telemetry.readiness import Phase
 from smartgw_hosts.protocol.identity import PublicKey
+from smartgw_hosts.shell import shell
 lazy from smartgw.features.certificates.remote.source import CertificateIndex, CertificateSource
 
 _CHECK_SECONDS: Final = 1.0
@@ -80,8 +81,10 @@ class RemoteCertificatesApi(Endpoints, tag="gateways"):
             raise ApiError(
                 409,
                 "key_mismatch",
-                "this token was first used with a different key; to get a new token, run: "
-                f"smartgw gateways rotate-token {gateway.name}",
+                shell(
+                    t"this token was first used with a different key; to get a new token, run: "
+                    t"smartgw gateways rotate-token {gateway.name}"
+                ),
             )
         return gateway.public_key
 

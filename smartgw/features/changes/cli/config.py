@@ -17,6 +17,7 @@ from smartgw.client.output import listing, print_result
 from smartgw.client.parser import Command, argument
 from smartgw.client.wait import WAIT_OPTIONS, connect_for_write, print_write_result
 from smartgw.features.changes.cli.files import NOTE, read_references
+from smartgw_hosts.shell import shell
 from smartgw_hosts.spelling import parse_boolean
 
 if TYPE_CHECKING:
@@ -170,7 +171,7 @@ def _change(args: argparse.Namespace, values: Mapping[str, Any], **edits: object
     headers = {"Content-Type": "application/json"}
     result: ChangedSettings = api.result(api.request("PATCH", PATH + query, body, headers))
     lines = [line for item in result["changed"] for line in _describe(item)]
-    summary = f"To undo this change, run: smartgw rollback {result['generation']}"
+    summary = shell(t"To undo this change, run: smartgw rollback {result['generation']}")
     return print_write_result(args, result, [*lines, summary] if lines else ["nothing to change"])
 
 

@@ -4,7 +4,6 @@ import argparse
 import json
 import os
 import re
-import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
@@ -17,6 +16,7 @@ from smartgw.client.edits import diff_lines
 from smartgw.client.errors import CommandError
 from smartgw.client.files import MAX_DOCUMENT_BYTES, NOT_YAML, YAML_SUFFIXES, read_file, read_source
 from smartgw.client.parser import argument
+from smartgw_hosts.shell import shell
 
 if TYPE_CHECKING:
     from smartgw.client.api_types import AppliedChange
@@ -248,7 +248,7 @@ def _manager_required(default: str | None) -> str:
         return message
     return (
         f"{message}. To prune what was applied without a manager from any path with this name, "
-        f"review the records with smartgw diff, and then pass --manager {shlex.quote(default)}"
+        f"review the records with smartgw diff, and then pass --manager {shell(t'{default}')}"
     )
 
 

@@ -13,6 +13,7 @@ from smartgw.state.effects import name_some
 from smartgw.state.interface import ChangeRefused
 from smartgw.state.kinds import Kind, Record, describe_key, kind_of
 from smartgw.state.lookups import BY_TENANT
+from smartgw_hosts.shell import shell
 
 _CODEC: Final = Codec(
     BudgetGroup,
@@ -58,7 +59,7 @@ def check_budget_groups(state: ConfigState, change: StateChange) -> None:
             raise ChangeRefused(
                 "unknown_budget_group",
                 f"budget group {name} does not exist; correct the name, or run: "
-                f"smartgw budgets create {name} --tenant {tenant} --month N",
+                f"{shell(t'smartgw budgets create {name} --tenant {tenant} --month N')}",
             )
         if record is None and kind_of(key) == GROUPS.prefix:
             tenant_keys = state.find_keys(KEYS, BY_TENANT, key.split(".")[1])

@@ -1,6 +1,5 @@
 """Describes where a new or changed API key will not work as expected."""
 
-import shlex
 from collections.abc import Iterator
 
 from smartgw.base.permissions import DEFAULT_TENANT
@@ -14,6 +13,7 @@ from smartgw.routing.access_config import BUDGET_SCOPES, OPEN_ACCESS
 from smartgw.state.config_state import ConfigState
 from smartgw.state.effects import Effect, name_some
 from smartgw_hosts.protocol.enrollment import allows
+from smartgw_hosts.shell import shell
 
 
 def key_effects(before: ConfigState, after: ConfigState, key: str) -> Iterator[Effect]:
@@ -58,7 +58,7 @@ def _mismatch(state: ConfigState, key: ApiKey, app_id: str) -> str:
             return ""  # Requiring keys would lock out the people whom the app's guards admit.
         return (
             f"anyone can call app {app_id} without a key; to require one, set its callers to keys: "
-            f"smartgw apps set {shlex.quote(app_id)} --callers keys"
+            f"{shell(t'smartgw apps set {app_id} --callers keys')}"
         )
     return "" if access.keys else f"app {app_id} does not accept keys; add keys to its callers"
 
@@ -68,10 +68,10 @@ def _sign_in_advice(state: ConfigState, key: ApiKey, app: App) -> str:
     for plugin in readable_rules(effective_rules(state, app.app_id)).plugins:
         if not isinstance(plugin, SignInPlugin) or not plugin.key_groups.isdisjoint(key.groups):
             continue
-        group = shlex.quote(min(plugin.key_groups or key.groups, default="scripts"))
+        group = min(plugin.key_groups or key.groups, default="scripts")
         steps = []
         if plugin.key_groups or not key.groups:
-            steps.append(f"run: smartgw api-keys set {key.key_id} --group {group}")
+            steps.append(shell(t"run: smartgw api-keys set {key.key_id} --group {group}"))
         if not plugin.key_groups:
             steps.append(_allow_group_step(state, app, plugin, group))
         return (
@@ -87,5 +87,5 @@ def _allow_group_step(state: ConfigState, app: App, plugin: SignInPlugin, group:
     entries = readable_rules(policy.content).plugins if policy else ()
     if all(entry.text != plugin.text for entry in entries):
         return f"add {group} to key_groups in the app's rules"
-    tenant_option = "" if tenant == DEFAULT_TENANT else f" --tenant {tenant}"
-    return f"run: smartgw policies set {app.policy}{tenant_option} --allow-key-group {group}"
+    tenant_option = t"" if tenant == DEFAULT_TENANT else t" --tenant {tenant}"
+    return shell(t"run: smartgw policies set {app.policy}{tenant_option} --allow-key-group {group}")

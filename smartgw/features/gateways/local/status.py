@@ -2,7 +2,6 @@
 
 import json
 import os
-import shlex
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, fields
 from enum import StrEnum
@@ -10,6 +9,7 @@ from enum import StrEnum
 from smartgw.base.os import locks
 from smartgw.features.gateways.local.directory import MachineDirectory
 from smartgw_hosts.files import write_atomic
+from smartgw_hosts.shell import shell
 
 
 class Departure(StrEnum):
@@ -112,7 +112,7 @@ def read_departure(directory: MachineDirectory) -> Departure | None:
 def explain_departure(directory: MachineDirectory) -> str:
     """Say why a machine has stopped for good, and how it can join again."""
     reason = read_departure(directory)
-    leave = f"smartgw gateways leave --dir {shlex.quote(str(directory.root))}"
+    leave = shell(t"smartgw gateways leave --dir {directory.root}")
     if reason is Departure.DELETED:
         return (
             "this machine's installation was deleted. To start a new one, run `smartgw init`. If "
@@ -134,9 +134,7 @@ def explain_departure(directory: MachineDirectory) -> str:
             "To bring it back, run `smartgw invite gateway` on another gateway, and paste its line "
             f"here. If {directory.root} still has data, you can delete it with `{leave}`"
         )
-    join = (
-        f"smartgw join TOKEN --cluster {machine.cluster} --dir {shlex.quote(str(directory.root))}"
-    )
+    join = shell(t"smartgw join TOKEN --cluster {machine.cluster} --dir {directory.root}")
     if reason is Departure.COPY:
         return (
             f"this machine has stopped because its disk is a copy of {machine.id}, which is "
@@ -146,8 +144,9 @@ def explain_departure(directory: MachineDirectory) -> str:
     return (
         "this machine has stopped because its disk is outdated: it predates a change of the "
         "installation's machines or keys, as after restoring a snapshot. To join again, run on "
-        f"another gateway `smartgw gateways remove {machine.id}` (unless it lists a replacement "
-        f"under that name) and `smartgw invite gateway`, and then here: `{leave}` and `{join}`"
+        f"another gateway `{shell(t'smartgw gateways remove {machine.id}')}` (unless it lists a "
+        f"replacement under that name) and `smartgw invite gateway`, and then here: `{leave}` and "
+        f"`{join}`"
     )
 
 

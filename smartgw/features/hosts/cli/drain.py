@@ -1,7 +1,6 @@
 """The `drain` and `undrain` actions of `smartgw gateways` and `smartgw hosts`."""
 
 import argparse
-import shlex
 import sys
 import time
 from collections.abc import Iterator
@@ -14,6 +13,7 @@ from smartgw.client.durations import duration_option
 from smartgw.client.errors import CommandError
 from smartgw.client.output import print_result, report
 from smartgw.client.parser import argument
+from smartgw_hosts.shell import shell
 
 if TYPE_CHECKING:
     from smartgw.client.api_types import DrainProgress, DrainResult, GatewayRequests
@@ -103,7 +103,7 @@ def _drain_host(args: argparse.Namespace) -> int:
     undrain = ["smartgw", "hosts", "undrain", args.host]
     if args.cluster:
         undrain += ["--cluster", args.cluster]
-    reminder = f"The host stays drained until you run: {shlex.join(undrain)}"
+    reminder = shell(t"The host stays drained until you run: {undrain}")
     try:
         status = _wait_until_idle(api, args.host, answer["cluster"], deadline, quiet=args.json)
     except KeyboardInterrupt:

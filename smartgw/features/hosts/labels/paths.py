@@ -5,7 +5,6 @@ Safety does not depend on when a route is stored, because a container with a pat
 from an upstream that names both its path and its policy.
 """
 
-import shlex
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Set
 from dataclasses import dataclass, field, replace
@@ -40,6 +39,7 @@ from smartgw.routing.rules.document import HostSubset, path_group
 from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.kinds import claims_of
 from smartgw.state.lookups import BY_APP
+from smartgw_hosts.shell import shell
 from smartgw_hosts.tunnel.inventory import ContainerEntry, ContainerProblem
 
 _Wanted = Mapping[LabeledPath, Set[ContainerWrite]]
@@ -199,9 +199,7 @@ class _Routes:
 
     def _add(self, route: LabeledPath, agent: Agent) -> str:
         """Add a route, or return why that is not possible."""
-        reset = (
-            f"or rebuild the routes with: smartgw apps rules delete {shlex.quote(self.app.app_id)}"
-        )
+        reset = shell(t"or rebuild the routes with: smartgw apps rules delete {self.app.app_id}")
         if not route.path:
             return f"/ has its own containers; add the label, {reset}" if "/" in self.paths else ""
         held = self.paths.get(route.path)

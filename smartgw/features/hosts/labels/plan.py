@@ -3,7 +3,6 @@
 Containers are not part of the shared state, so a write is needed only when labels change.
 """
 
-import shlex
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass, field, replace
@@ -27,6 +26,7 @@ from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.interface import ChangeRefused
 from smartgw_hosts.cache import MIB, Memo
 from smartgw_hosts.protocol.ids import namespace_of
+from smartgw_hosts.shell import shell
 from smartgw_hosts.tunnel.inventory import BACKEND_PREFIX, ContainerEntry, ContainerProblem
 
 MAX_HOSTNAMES_PER_TOKEN: Final = 1_000
@@ -227,9 +227,9 @@ def _hostname_error(
     """Return why an agent's container cannot have a hostname, or ""."""
     if policy.reserved.has_hostname(hostname):
         if policy.reserved.is_apex(hostname):
-            return (
-                f"a label cannot claim a base domain; run: smartgw apps set {shlex.quote(app_id)} "
-                f"--hostnames {hostname}"
+            return shell(
+                t"a label cannot claim a base domain; run: smartgw apps set {app_id} "
+                t"--hostnames {hostname}"
             )
         return (
             f"{hostname} is a name of the gateway or below a base domain; to choose the app's "

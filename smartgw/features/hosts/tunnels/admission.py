@@ -8,6 +8,7 @@ from smartgw.routing.tunnels import HandshakeNonce
 from smartgw_hosts.protocol.addresses import parse_address
 from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.messages import Description
+from smartgw_hosts.shell import shell
 from smartgw_hosts.tunnel.handshake import HandshakeReason, HandshakeRefused, TunnelHandshake
 
 
@@ -146,7 +147,8 @@ def _check_policy(handshake: TunnelHandshake, trust: TunnelTrust, enrollment: En
         raise HandshakeRefused(
             HandshakeReason.OTHER_POLICY,
             f"the join token requires policy {token.policy}, but this host is already enrolled "
-            f"without it; to let it join again, run: smartgw hosts revoke {enrollment.host_id}",
+            "without it; to let it join again, run: "
+            f"{shell(t'smartgw hosts revoke {enrollment.host_id}')}",
         )
 
 

@@ -42,6 +42,7 @@ from smartgw.telemetry.app_outcomes import (
 )
 from smartgw.telemetry.status_reasons import AppReason
 from smartgw_hosts.protocol.ids import ANY_CLUSTER
+from smartgw_hosts.shell import shell
 
 HEALTHY: Final = "healthy"
 REQUESTS_FAILING: Final = "requests_failing"
@@ -502,10 +503,9 @@ def _move(app: App, candidates: Sequence[str], view: ClusterView, preferred: str
     All gateways that see the same hosts name the same target.
     """
     if not candidates:
-        return (
-            "add a host in another cluster, to which the app can then move: "
-            f"smartgw invite host --app {shlex.quote(app.app_id)} --cluster "
-            f"{preferred or view.own_id}"
+        return shell(
+            t"add a host in another cluster, to which the app can then move: smartgw invite "
+            t"host --app {app.app_id} --cluster {preferred or view.own_id}"
         )
     target = preferred if preferred in candidates else candidates[0]
     command = move_command(app.app_id, target)

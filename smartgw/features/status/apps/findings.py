@@ -1,7 +1,6 @@
 """Reports the apps whose requests fail as problems, each of which lasts until its app recovers."""
 
 import math
-import shlex
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Final
 
@@ -23,6 +22,7 @@ from smartgw.telemetry.problem import (
     SubjectKind,
     TenantText,
 )
+from smartgw_hosts.shell import shell
 from smartgw_hosts.tunnel.inventory import split_host_id
 
 _SOME_REQUESTS_FAIL: Final = "Those clients get an error or no response."
@@ -221,7 +221,7 @@ class AppProblems:
             cause = first_with_advice.get(advice)
             first_with_advice.setdefault(advice, (kind.id, subject))
         if not (status.lost_cluster or lost_quorum or status.reason == REQUESTS_FAILING):
-            retire = f"If that is intended: smartgw apps retire {shlex.quote(app_id)}"
+            retire = shell(t"If that is intended: smartgw apps retire {app_id}")
             facts["effect"] = f"{facts['effect']} {retire}"
         return Finding(kind, facts, subject, cause=cause, overflow=overflow)
 
@@ -296,7 +296,9 @@ def _host_advice(hosts: HostsFeature, app_id: str, status: Status) -> tuple[str,
     for host_id, refusals in hosts.registrar.all_refusals().items():
         if app_id in refusals:
             why = f"Host {host_id} is refused: {refusals[app_id].message(app_id)}"
-            return why, f"Remove the cause, and then check the host: smartgw hosts show {host_id}"
+            return why, shell(
+                t"Remove the cause, and then check the host: smartgw hosts show {host_id}"
+            )
     return hosts.monitor.restart_advice([app_id])
 
 
@@ -306,6 +308,8 @@ def _drain_advice(hosts: HostsFeature, app_id: str) -> tuple[str, str] | None:
             # A container may be drained along with its agent.
             is_own_drain = host.host_id in hosts.known.drained
             name = host.host_id if is_own_drain else split_host_id(host.host_id)[0]
-            command = f"smartgw hosts undrain {name} --cluster {hosts.context.settings.cluster}"
+            command = shell(
+                t"smartgw hosts undrain {name} --cluster {hosts.context.settings.cluster}"
+            )
             return f"An operator has drained {name}.", f"Run: {command}"
     return None

@@ -5,7 +5,6 @@ registration status, and the reasons why some of its hosts receive no requests.
 """
 
 import asyncio
-import shlex
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import replace
@@ -44,6 +43,7 @@ from smartgw.features.traffic.verdict import Peer, Verdict, is_local, peer_of, v
 from smartgw.proxy.explain import ExplainRequest
 from smartgw.proxy.hooks import ExplanationRecorder
 from smartgw_hosts.protocol.ids import ID_PATTERN
+from smartgw_hosts.shell import shell
 
 
 class ExplainQuery(Model):
@@ -442,8 +442,8 @@ class ExplainApi(Endpoints, tag="gateway"):
         if marker is None or not can_access(marker.tenant):
             return []
         message = (
-            f"app {app_id} was deleted; to undo that, use `smartgw rollback GENERATION` "
-            f"(see `smartgw history {shlex.quote(app_id)}`)"
+            f"app {app_id} was deleted; to undo that, use `smartgw rollback GENERATION` (see "
+            f"`{shell(t'smartgw history {app_id}')}`)"
         )
         return [{"step": "deleted", "result": message}]
 

@@ -1,7 +1,6 @@
 """`smartgw budgets`: shows remaining budgets, and manages budget groups."""
 
 import argparse
-import shlex
 from functools import partial
 from typing import TYPE_CHECKING, Final
 from urllib.parse import urlencode
@@ -12,6 +11,7 @@ from smartgw.client.edits import Option, changed_fields, option_arguments, or_un
 from smartgw.client.output import print_result
 from smartgw.client.parser import Command, argument, int_in_range
 from smartgw.client.resource import Resource, item_table, query_parameters
+from smartgw_hosts.shell import shell
 
 if TYPE_CHECKING:
     from smartgw.client.api_types import BalanceList, BudgetGroupResource
@@ -89,9 +89,8 @@ def _show(args: argparse.Namespace) -> int:
 def _set(args: argparse.Namespace) -> int:
     response = _GROUPS.write(args, partial(changed_fields, _OPTIONS, args), path=_path(args))
     group = response_body(response, (200, 201))
-    hint = (
-        f"It limits only its keys. To add one: smartgw api-keys set KEY "
-        f"--budget-group {shlex.quote(args.name)}"
+    hint = shell(
+        t"It limits only its keys. To add one: smartgw api-keys set KEY --budget-group {args.name}"
     )
     return print_result(args, group, response.changes or [*_GROUPS.details(group), hint])
 

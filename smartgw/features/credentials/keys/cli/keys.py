@@ -14,6 +14,7 @@ from smartgw.client.names import check_tenants
 from smartgw.client.output import cell_text, print_result, print_secret
 from smartgw.client.parser import Command, argument, int_in_range
 from smartgw.routing.access_config import MAX_PERIOD_UNITS
+from smartgw_hosts.shell import shell
 
 if TYPE_CHECKING:
     from smartgw.client.api_types import CreatedKey
@@ -72,7 +73,7 @@ def _rotate(args: argparse.Namespace) -> int:
     if_lost = (
         f"The previous secret's overlap ends at {key['rotating_until']}, or when you rotate again. "
         "Create a key with the same options (smartgw api-keys create), switch the clients to it, "
-        f"and then run: smartgw api-keys revoke {key['id']}"
+        f"and then run: {shell(t'smartgw api-keys revoke {key["id"]}')}"
     )
     return print_secret(args, key, key["key"], [*_notes(key), until], if_lost=if_lost)
 

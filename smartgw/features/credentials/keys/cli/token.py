@@ -2,7 +2,6 @@
 
 import argparse
 import json
-import shlex
 import time
 from pathlib import Path
 from typing import Any
@@ -15,6 +14,7 @@ from smartgw.client.parser import JSON, Command, argument, argument_type
 from smartgw_hosts import keyfile
 from smartgw_hosts.files import write_atomic
 from smartgw_hosts.protocol.identity import PublicKey
+from smartgw_hosts.shell import shell
 lazy from smartgw.proxy.auth.jwt import AUDIENCE, ISSUER, Role, key_set, mint
 
 EXAMPLES = """\
@@ -77,7 +77,7 @@ def _write_key_set(args: argparse.Namespace, key: PublicKey, issuer: str, audien
     lines = [
         f"file        {args.path}\nkey set     {path}\nkey id      {key.key_id}\n",
         "To make the gateways accept these tokens, run this, adding any other issuers to the list:",
-        f"  smartgw config set {shlex.quote(setting)}",
+        shell(t"  smartgw config set {setting}"),
     ]
     return print_result(args, result, "\n".join(lines))
 
@@ -88,10 +88,7 @@ def _issuer_error(error: keyfile.KeyFileError, action: str, path: Path) -> str:
         return error.problem
     if action == "init":
         return f"{error.problem}; choose another name"
-    return (
-        f"{error.problem}; create a key with `smartgw debug dev-tokens init "
-        f"{shlex.quote(str(path))}`"
-    )
+    return f"{error.problem}; create a key with `{shell(t'smartgw debug dev-tokens init {path}')}`"
 
 
 def _name(text: str) -> str:
