@@ -4,18 +4,18 @@ from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Protocol
 
-lazy from aiohttp import web
-
 from smartgw.control.live_status import Statuses
 from smartgw.telemetry.runtime import Runtime
-lazy from smartgw.proxy.auth.jwt import Caller
-lazy from smartgw_hosts.joining.messages import NatsAccess
-lazy from smartgw_hosts.protocol.identity import PublicKey
 
 if TYPE_CHECKING:
+    from aiohttp import web
+
     from smartgw.control.api.operations import Operation
+    from smartgw.proxy.auth.jwt import Caller
     from smartgw.state.quorum import LostQuorum
     from smartgw.state.service import SyncedState
+    from smartgw_hosts.joining.messages import NatsAccess
+    from smartgw_hosts.protocol.identity import PublicKey
 
 RecentTraffic = Callable[[Collection[str] | None, float], tuple[int, int]]
 """Returns the total and failed requests of some apps (None for all) in the last seconds."""

@@ -1,21 +1,23 @@
 """The interface between the gateway and its features."""
 
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any, ClassVar
-
-lazy from aiohttp import web
+from typing import TYPE_CHECKING, Any, ClassVar
 
 from smartgw.control.api.services import PathParameter, Tag
 from smartgw.control.context import Context
 from smartgw.telemetry.metrics import Family
 from smartgw.telemetry.problem import Finding, ProblemType
-from smartgw_hosts.tasks import Tasks
-lazy from smartgw.control.api.access import AccessGuard
-lazy from smartgw.control.api.operations import BoundOperation
-lazy from smartgw.control.extensions import Extensions
-lazy from smartgw.control.handover import IncomingHandover
-lazy from smartgw.settings.gateway import Settings
-lazy from smartgw.state.config_state import ConfigState, StateDiff
+
+if TYPE_CHECKING:
+    from aiohttp import web
+
+    from smartgw.control.api.access import AccessGuard
+    from smartgw.control.api.operations import BoundOperation
+    from smartgw.control.extensions import Extensions
+    from smartgw.control.handover import IncomingHandover
+    from smartgw.settings.gateway import Settings
+    from smartgw.state.config_state import ConfigState, StateDiff
+    from smartgw_hosts.tasks import Tasks
 
 __all__ = ["Feature", "PathParameter", "Tag"]
 

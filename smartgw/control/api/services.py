@@ -2,18 +2,18 @@
 
 from typing import TYPE_CHECKING, ClassVar, NamedTuple, Protocol
 
-lazy from aiohttp import web
-
 from smartgw.control.health.problems import CORE_PROBLEMS
 from smartgw.control.services import HealthHooks, Services
-lazy from smartgw.control.api.access import AccessGuard
-lazy from smartgw.control.api.operations import BoundOperation
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
+    from aiohttp import web
+
+    from smartgw.control.api.access import AccessGuard
     from smartgw.control.api.audit import Audit
     from smartgw.control.api.authentication import Credentials
+    from smartgw.control.api.operations import BoundOperation
     from smartgw.control.monitor import HealthMonitor
     from smartgw.control.readiness import ReadinessTracker
     from smartgw.control.status import GatewayHealth

@@ -4,6 +4,8 @@ from collections.abc import Mapping
 from enum import StrEnum
 from typing import Final, NamedTuple
 
+from smartgw_hosts.shell import shell
+
 MAX_QUOTA: Final = 1 << 40
 
 

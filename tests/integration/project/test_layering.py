@@ -23,7 +23,7 @@ from tests.support.paths import REPO
 from tests.support.project.layering import DOES_IO, PACKAGES, PURE, does_io, matches, module_name
 from tests.support.project.time_limits import time_limit_lines
 
-# Libraries that are optional or slow to load, and so are imported only inside functions.
+# Libraries that are optional or slow to load, and so are imported lazily.
 LAZY_IMPORTS = {
     "smartgw_hosts.middleware": {"aiohttp"},
     "smartgw.base.certificate_keys": {"cryptography"},
@@ -177,7 +177,8 @@ def test_optional_libraries_are_imported_lazily() -> None:
     """These modules must load on installations that lack the library or never use it."""
     paths = {module: path for _, module, path in MODULES}
     for module, libraries in LAZY_IMPORTS.items():
-        at_load = {name for node in tree(paths[module]).body for name in _imported(node)}
+        eager = [node for node in tree(paths[module]).body if not getattr(node, "is_lazy", False)]
+        at_load = {name for node in eager for name in _imported(node)}
         assert {name.partition(".")[0] for name in at_load} & libraries == set(), module
 
 

@@ -47,7 +47,7 @@ def product_texts() -> Iterator[tuple[str, str]]:
 
 def python_strings(node: ast.AST) -> Iterator[tuple[int, str]]:
     """Yield the line and text of each string, with `UNKNOWN` for its replacement fields."""
-    if isinstance(node, ast.JoinedStr):
+    if isinstance(node, ast.JoinedStr | ast.TemplateStr):
         yield node.lineno, "".join(map(_part_text, node.values))
     elif isinstance(node, ast.Constant) and isinstance(node.value, str):
         yield node.lineno, re.sub(r"\{\w+\}|%[sd]", UNKNOWN, node.value)
@@ -69,10 +69,14 @@ def _spawned_command(node: ast.List | ast.Tuple | ast.Call) -> list[str]:
 
 
 def _part_text(part: ast.expr) -> str:
-    """Return a part of an f-string. A field named `option` or `flag` stands for options."""
+    """Return a part of an f- or t-string. A field named `option` or `flag` stands for options."""
     if isinstance(part, ast.Constant):
         return str(part.value)
-    return "" if re.search("option|flag", ast.unparse(part)) else UNKNOWN
+    match part:
+        case ast.FormattedValue(ast.Call(ast.Name("shell"), [ast.TemplateStr(parts)])):
+            return "".join(map(_part_text, parts))
+    assert isinstance(part, ast.FormattedValue | ast.Interpolation)
+    return "" if re.search("option|flag", ast.unparse(part.value)) else UNKNOWN
 
 
 def javascript_texts(source: str) -> Iterator[str]:
