@@ -215,7 +215,7 @@ class UsageBook:
         return list(self._days[day].index.get(section, ())) if day in self._days else []
 
     def take_changed(self) -> Iterator[Part]:
-        """Yield the changed parts, oldest day first. Add a part back if it cannot be stored."""
+        """Yield the changed parts, documents first. Add a part back if it cannot be stored."""
         for part in sorted(self.changed, key=_write_order):
             self.changed.discard(part)
             yield part
@@ -248,6 +248,6 @@ class UsageBook:
         del self._days[day]
 
 
-def _write_order(part: Part) -> tuple[str, bool, bool]:
+def _write_order(part: Part) -> tuple[bool, str, bool]:
     """Put documents first, because budgets wait for them, and the index before its tables."""
-    return part.day, part.shard is not None, not isinstance(part, IndexPart)
+    return part.shard is not None, part.day, not isinstance(part, IndexPart)

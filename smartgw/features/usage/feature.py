@@ -16,6 +16,7 @@ from smartgw.features.usage.balances_api import BalancesApi, BudgetEvents
 from smartgw.features.usage.data.spending import Spender
 from smartgw.features.usage.data.topics import SPENDING, SPENDING_LOADED
 from smartgw.features.usage.owners import with_since
+from smartgw.features.usage.problems import USAGE_STORAGE_FULL, USAGE_STORAGE_LOW
 from smartgw.features.usage.remote_api import RemoteUsageApi
 from smartgw.features.usage.service import UsageLedger
 from smartgw.features.usage.spending import SpendingTracker
@@ -33,6 +34,7 @@ _POLL_SECONDS: Final = 0.05
 class UsageFeature(Feature):
     """Stores and reports usage, and tells the workers what each budget has spent."""
 
+    problems = (USAGE_STORAGE_LOW, USAGE_STORAGE_FULL)
     stops_first = True
 
     def __init__(self, context: Context) -> None:

@@ -8,12 +8,15 @@ writer is named `CLUSTER.GATEWAY.START`, and `formats.py` describes the two form
     DAY.WRITER.copy-N                  a document that repeats rows of the tables, for budgets
     DAY.WRITER.N                       a document that 0.1.0 wrote, for both
     DAY.remote.GATEWAY.TENANT.RUN.N    a document that a remote gateway submitted, for both
+
+Budgets cover a month at most, so the copies of earlier months are deleted.
 """
 
 import asyncio
 import contextlib
 import itertools
 import logging
+import random
 import time
 from collections import deque
 from collections.abc import (
@@ -34,6 +37,7 @@ from smartgw.features.usage.book import IndexPart, Part, UsageBook, shard_of
 from smartgw.features.usage.formats import UsageTable, UsageUnavailable, read_document
 from smartgw.features.usage.index import section_of, shards_with
 from smartgw.features.usage.spool import UsageSpool
+from smartgw.features.usage.storage import UsageStorage
 from smartgw.state import jetstream
 from smartgw.state.buckets import LOST_KEY, BucketKind
 from smartgw.state.jetstream import Bucket, JetStreamError
@@ -65,6 +69,9 @@ _INDEX: Final = "names"
 _COPY: Final = "copy-"
 _DOCUMENT_PATTERNS: Final = ("*.*.*.*.*", "*.remote.*.*.*.*")
 """These match no table or index, because those keys have seven segments."""
+_CLEANUP_SECONDS: Final = 6 * 3_600.0
+_VANISHING_DELETION: Final = {**jetstream.DELETION, "Nats-TTL": "1s"}
+_FULL: Final = "usage has reached its storage limit"
 _STORE_ERRORS: Final = (NatsUnavailable, JetStreamError, UsageUnavailable)
 _log = logging.getLogger(__name__)
 
@@ -122,6 +129,7 @@ class UsageLedger:
         self._bucket_exists = False
         self._last_bucket: Bucket | None = None
         self._lost = False
+        self._storage = UsageStorage()
         folder = settings.state.dir
         self._spool = None if folder is None else UsageSpool(folder / "usage", self._writer_id)
         self._log = RateLimitedLogger(600.0, _log)
@@ -129,6 +137,7 @@ class UsageLedger:
     def start(self) -> None:
         """Start the background writer."""
         self._tasks.supervise(self._run, name=_WRITER)
+        self._tasks.supervise(self._clean_up, name="usage cleanup")
 
     async def stop(self) -> None:
         """Flush the remaining usage. Call this before the NATS client stops."""
@@ -164,7 +173,8 @@ class UsageLedger:
             yield
 
     def faults(self) -> Iterator[Finding]:
-        """Yield a finding if the bucket was lost and has not been restored."""
+        """Yield a finding if the bucket is nearly full, or was lost and has not been restored."""
+        yield from self._storage.findings()
         if self._lost:
             reason = f"the bucket {self._bucket} was lost and has been recreated"
             yield bucket_lost(self._bucket, reason, "Usage reports lack the usage before the loss.")
@@ -260,6 +270,8 @@ class UsageLedger:
         """
         if self._kv is None:
             raise UsageUnavailable("a remote gateway cannot store usage")
+        if self._storage.is_full:
+            raise UsageUnavailable(_FULL)
         # The keys of other gateways have five segments, so they never match. The key must not
         # depend on the source, or a change of source would count the document twice.
         prefix = f"{document.day}.remote.{document.gateway}"
@@ -284,17 +296,27 @@ class UsageLedger:
         while not await self._connects_within(WRITE_INTERVAL):
             await self._sum()
             await self._save_unstored()
-        with contextlib.suppress(NatsUnavailable, JetStreamError):
-            await self._check_for_loss()
+        await self._check_bucket()
         for number in itertools.count(1):
             await self._store_left_behind()
             await asyncio.sleep(WRITE_INTERVAL)
             is_due = bool(self._book.changed) or number % _IDLE_CHECK_INTERVALS == 0
             if is_due or not await self._is_unchanged():
-                with contextlib.suppress(NatsUnavailable, JetStreamError):
-                    await self._check_for_loss()
+                await self._check_bucket()
             await self._write()
             self._book.forget(today().isoformat())
+
+    async def _check_bucket(self) -> None:
+        with contextlib.suppress(NatsUnavailable, JetStreamError):
+            await self._check_for_loss()
+            if self._kv is not None:
+                await self._storage.check(self._kv)
+
+    async def _clean_up(self) -> None:
+        while self._kv is not None:
+            await asyncio.sleep(_CLEANUP_SECONDS * random.uniform(0.5, 1))  # gateways take turns
+            with contextlib.suppress(NatsUnavailable, JetStreamError):
+                await delete_old_copies(self._kv, today())
 
     async def _connects_within(self, seconds: float) -> bool:
         with contextlib.suppress(TimeoutError):
@@ -370,7 +392,12 @@ class UsageLedger:
                 await self.uploader.upload(key, value)
         elif self._kv is not None:
             await self._ensure_bucket(self._kv)
-            await asyncio.gather(*itertools.starmap(self._kv.put, values.items()))
+            # Budgets must hold even at the limit, and their copies are soon deleted again.
+            is_full = self._storage.is_full
+            allowed = [key for key in values if not is_full or _is_copy(key)]
+            await asyncio.gather(*(self._kv.put(key, values[key]) for key in allowed))
+            if len(allowed) < len(values):
+                raise UsageUnavailable(_FULL)
 
     def _retry_later(self, error: Exception) -> None:
         self._bucket_exists = False
@@ -410,7 +437,20 @@ async def _report_keys(kv: KeyValue, day: date, shards: Collection[int] | None) 
     patterns = [f"{_TABLES}.{day}.{shard}.>" for shard in (("*",) if shards is None else shards)]
     listings = await asyncio.gather(*map(kv.keys, (f"{day}.>", *patterns)))
     keys = (key for listing in listings for key in listing or ())
-    return [key for key in keys if not key.rpartition(".")[2].startswith(_COPY)]
+    return [key for key in keys if not _is_copy(key)]
+
+
+def _is_copy(key: str) -> bool:
+    return key.rpartition(".")[2].startswith(_COPY)
+
+
+async def delete_old_copies(kv: KeyValue, day: date) -> None:
+    """Delete the documents that only the budgets of earlier months needed."""
+    # A gateway whose clock is behind may still be in the last month.
+    first_needed = (day - timedelta(1)).replace(day=1).isoformat()
+    for key in await kv.keys(_DOCUMENT_PATTERNS[0]) or ():
+        if key[0].isdecimal() and key < first_needed and _is_copy(key):
+            await kv.put(key, b"", jetstream.put_headers(_VANISHING_DELETION))
 
 
 def _table_of(key: str, value: bytes) -> UsageTable:

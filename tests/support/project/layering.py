@@ -68,7 +68,8 @@ DOES_IO = _patterns("""
     smartgw.features.status.outages: evidence store
     smartgw.features.tenants: admission deletion former memory names_api overview_api records
     smartgw.features.traffic: collector inventory lost_hosts messages models peers verdict
-    smartgw.features.usage: balances_api callers owners remote_api report spending spool uploader
+    smartgw.features.usage: balances_api callers owners remote_api report spending spool storage
+        uploader
     smartgw.features.webhooks: outbox queue sender sources
     smartgw.kubernetes: admin_client applier cli connection controller lease listener_records
         release reporter watch
