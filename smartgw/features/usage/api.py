@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import json
 import logging
+import re
 from collections.abc import AsyncIterator, Collection, Sequence
 from datetime import date, timedelta
 from functools import partial
@@ -53,6 +54,7 @@ CSV_PAGE_ROWS: Final = 100_000
 CSV: Final = "text/csv; charset=utf-8"
 _DAYS_PER_BATCH: Final = 4
 _CHUNK_LINES: Final = 500
+_MAX_FILE_NAME: Final = 200
 
 _log = logging.getLogger(__name__)
 
@@ -250,7 +252,9 @@ class UsageApi(Endpoints, tag="apps"):
             return await _json_response(report, self._rows(call, report))
         # An error in the first page can still get a response of its own.
         lines = self._csv_lines(call, days, await self._csv_page(call, days, after=()))
-        disposition = f'attachment; filename="usage-{first}-{last}.csv"'
+        parts = ["usage", *(getattr(query, name) for name in DIMENSIONS if name != "day")]
+        name = re.sub(r"[^A-Za-z0-9.~_-]", "_", "-".join(filter(None, parts)))[:_MAX_FILE_NAME]
+        disposition = f'attachment; filename="{name}-{first}-{last}.csv"'
         return web.Response(
             body=_chunks(call.request, lines),
             headers={"Content-Type": CSV, "Content-Disposition": disposition},

@@ -1,8 +1,11 @@
 """The dashboard's usage report and quotas, as the operator and as a tenant."""
 
+import calendar
+import csv
 import json
 import shlex
 from collections.abc import Iterator
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
@@ -63,9 +66,7 @@ async def assert_accessible_everywhere(dashboard: Dashboard) -> None:
     await dashboard.emulate()
 
 
-async def test_the_operator_groups_and_exports_usage(
-    platform: Platform, chromium: Chromium, tmp_path: Path
-) -> None:
+async def test_the_operator_groups_usage(platform: Platform, chromium: Chromium) -> None:
     async with open_dashboard(chromium, platform.gateway, route="usage") as dashboard:
         await dashboard.wait_text("rival-model")
         busiest, *_ = await dashboard.page.evaluate(TABLE_ROWS)
@@ -86,11 +87,43 @@ async def test_the_operator_groups_and_exports_usage(
             ["rival", "1"],
         ]
         assert "rival" in await run_shown_command(platform, dashboard, "main")
+
+
+async def test_an_export_holds_what_the_page_shows(
+    platform: Platform, chromium: Chromium, tmp_path: Path
+) -> None:
+    today = datetime.now(UTC).date()
+    first = today.replace(day=1)
+    last = today.replace(day=calendar.monthrange(today.year, today.month)[1])
+    last_month = first - timedelta(1)
+
+    async def export(name: str) -> list[list[str]]:
+        file = tmp_path / f"usage-{name}-{first}-{last}.csv"
+        await dashboard.click("Export CSV")
+        wait_until(file.exists)
+        return [row[:2] for row in csv.reader(file.read_text().splitlines())]
+
+    async with open_dashboard(chromium, platform.gateway, route="usage?by=tenant") as dashboard:
         await dashboard.page.command(
             "Page.setDownloadBehavior", behavior="allow", downloadPath=str(tmp_path)
         )
-        await dashboard.click("Export CSV")
-        wait_until(lambda: any(",large,3," in file.read_text() for file in tmp_path.glob("*.csv")))
+        await dashboard.fill("Month", f"{last_month:%B %Y}")
+        await dashboard.wait_text(f"No usage from {last_month.replace(day=1)} to {last_month}")
+        await dashboard.fill("Month", f"{today:%B %Y}")
+        await dashboard.wait_text("rival", "main table")
+        await dashboard.fill("Search tenants", "ACM")
+        await dashboard.wait_no_text("rival", "main table")
+        assert await export("by-tenant-matching-ACM") == [["tenant", "calls"], ["acme", "4"]]
+        await dashboard.click("acme")
+        await dashboard.wait_text("small", "main table")
+        assert await dashboard.value("Tenant") == "acme"
+        assert await export("acme-by-model") == [["model", "calls"], ["large", "3"], ["small", "1"]]
+        assert "rival" not in await run_shown_command(platform, dashboard, "main")
+        await dashboard.fill("Tenant", "rival")
+        await dashboard.wait_text("rival-model", "main table")
+        await dashboard.click("30 days")
+        await dashboard.page.wait_for("document.querySelectorAll('.daily-bars li').length === 30")
+        assert await dashboard.value("Month") == ""
 
 
 async def test_a_tenant_sees_only_its_own_usage_and_quotas(

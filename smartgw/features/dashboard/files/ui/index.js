@@ -11,6 +11,6 @@ export { findNames, namesOf, unknownName } from "./names.js";
 export { card, details, emptyState, inlineCode, page, stat, stats, time } from "./page.js";
 export { rangePicker, segmented } from "./segmented.js";
 export { accessBadge, badge, coverageNote, notice, statusBadge, steps } from "./status.js";
-export { listQuery, paginate, table } from "./table.js";
+export { listQuery, matches, paginate, table } from "./table.js";
 export { toast } from "./toast.js";
 export { warningNotices } from "./warnings.js";

@@ -60,6 +60,14 @@ function compare(left, right) {
 }
 
 /**
+ * @param {string} text
+ * @param {string} search What the user has typed into a table's search box.
+ */
+export function matches(text, search) {
+  return text.toLowerCase().includes(search.trim().toLowerCase());
+}
+
+/**
  * Searches, sorts and pages a complete list in the browser.
  * @param {any[]} rows
  * @param {Route} current
@@ -69,9 +77,7 @@ function compare(left, right) {
 export function paginate(rows, current, { text, sorters = {} } = {}) {
   const { match = "", sort = "" } = current.query;
   const textOf = text ?? ((row) => Object.values(row).join(" "));
-  const found = rows.filter((row) =>
-    textOf(row).toLowerCase().includes(match.trim().toLowerCase()),
-  );
+  const found = rows.filter((row) => matches(textOf(row), match));
   if (sort) {
     const name = sort.replace(/^-/, "");
     const sortValue = sorters[name] ?? ((row) => row[name]);

@@ -140,10 +140,11 @@ function actionsCell(row) {
   const action = (label, options) =>
     button({ label, ariaLabel: `${label} ${row.tenant}`, small: true, ...options });
   const quotas = action("Quotas", { href: href("usage", "quotas", { tenant: row.tenant }) });
-  if (!isOperator() || !can("write")) return quotas;
+  const links = html`${action("Usage", { href: href("usage", { tenant: row.tenant }) })} ${quotas}`;
+  if (!isOperator() || !can("write")) return links;
   const inUse =
     row.app_count > 0 && `Delete the apps of ${row.tenant} first, or give them to another tenant.`;
-  return html`${quotas} ${action("Edit", { onClick: () => editTenant(row) })}
+  return html`${links} ${action("Edit", { onClick: () => editTenant(row) })}
     ${action(row.suspended ? "Resume" : "Suspend", { onClick: () => toggleSuspension(row) })}
     ${action("Delete", { kind: "danger", unavailable: inUse, onClick: () => deleteTenant(row) })}`;
 }

@@ -1,6 +1,6 @@
 // Requests, bytes, tokens and cost by day, for all apps or for one app.
-import { get, getOrNull, path, queryString, request } from "../core/api.js";
-import { count, now, percent } from "../core/format.js";
+import { get, getOrNull, path } from "../core/api.js";
+import { count, percent } from "../core/format.js";
 import { href, setQuery } from "../core/router.js";
 import { isOperator, session } from "../core/session.js";
 import {
@@ -9,8 +9,10 @@ import {
   cli,
   command,
   emptyState,
+  field,
   html,
   loadStyles,
+  namesOf,
   nothing,
   notice,
   page,
@@ -21,6 +23,8 @@ import {
   table,
 } from "../ui/index.js";
 import { dailyChart } from "./usage/daily-chart.js";
+import { downloadCsv, searchedText } from "./usage/export.js";
+import { daysOf, periodOf, periodPicker } from "./usage/period.js";
 import { sectionSwitch } from "./usage/sections.js";
 
 loadStyles(new URL("./usage/usage.css", import.meta.url));
@@ -29,15 +33,12 @@ loadStyles(new URL("./usage/usage.css", import.meta.url));
 
 /**
  * @typedef {object} Report
- * @property {string[]} days Every day of the period, oldest first.
+ * @property {import("./usage/period.js").Period} period
  * @property {string} by The dimension of `breakdown`.
  * @property {{app?: string, tenant?: string, from: string, to: string}} filters
  * @property {any} daily
  * @property {any} breakdown
  */
-
-const DAY_MS = 86_400_000;
-const PERIODS = ["7", "30", "90"];
 
 /** @type {Record<string, {label: string, field: string}>} */
 const DIMENSIONS = {
@@ -46,6 +47,7 @@ const DIMENSIONS = {
   caller: { label: "Caller", field: "caller" },
   model: { label: "Model", field: "model" },
   tenant: { label: "Tenant", field: "tenant" },
+  day: { label: "Day", field: "day" },
 };
 
 /** @param {any} row */
@@ -101,21 +103,16 @@ function chosen(requested, choices) {
 }
 
 /** @param {Route} route */
-function dimensionsFor({ params }) {
-  if (params.app) return ["hostname", "caller", "model"];
-  const hasSeveralTenants = isOperator() || (session.tenants?.length ?? 0) > 1;
-  return hasSeveralTenants ? Object.keys(DIMENSIONS) : ["app", "hostname", "caller", "model"];
+function canChooseTenant({ params }) {
+  return !params.app && (isOperator() || (session.tenants?.length ?? 0) > 1);
 }
 
-/**
- * Returns the dates of the last days in UTC, ending today.
- * @param {number} length
- */
-function lastDays(length) {
-  const first = now() - (length - 1) * DAY_MS;
-  return Array.from({ length }, (_, index) =>
-    new Date(first + index * DAY_MS).toISOString().slice(0, 10),
-  );
+/** @param {Route} route */
+function dimensionsFor(route) {
+  return Object.keys(DIMENSIONS).filter((name) => {
+    if (name === "tenant") return canChooseTenant(route) && !route.query.tenant;
+    return name !== "app" || !route.params.app;
+  });
 }
 
 /**
@@ -123,28 +120,16 @@ function lastDays(length) {
  * @returns {Promise<Report>}
  */
 async function load(route) {
-  const days = lastDays(Number(chosen(route.query.days, PERIODS)));
+  const period = periodOf(route.query);
   const { app } = route.params;
   // The app's name may have belonged to another tenant before.
-  const tenant = app && (await getOrNull(path`apps/${app}`))?.tenant;
-  const filters = { app, tenant: tenant || undefined, from: days[0], to: days[days.length - 1] };
+  const tenant = app ? (await getOrNull(path`apps/${app}`))?.tenant : route.query.tenant;
+  const filters = { app, tenant: tenant || undefined, from: period.from, to: period.to };
   const daily = await get("usage", { ...filters, group_by: "day" });
   const preferred = tokensOf(daily.total) ? "model" : undefined;
   const by = chosen(route.query.by ?? preferred, dimensionsFor(route));
-  const breakdown = await get("usage", { ...filters, group_by: by });
-  return { days, by, filters, daily, breakdown };
-}
-
-/** @param {Report} report */
-async function downloadCsv({ filters, by }) {
-  const columns = by === "hostname" ? "day,tenant,app,hostname" : undefined;
-  const url = `api/v3/usage${queryString({ ...filters, group_by: columns, format: "csv" })}`;
-  const text = await request(url, { asText: true });
-  const link = document.createElement("a");
-  link.href = URL.createObjectURL(new Blob([text], { type: "text/csv" }));
-  link.download = `usage-${filters.from}-${filters.to}.csv`;
-  link.click();
-  URL.revokeObjectURL(link.href);
+  const breakdown = by === "day" ? daily : await get("usage", { ...filters, group_by: by });
+  return { period, by, filters, daily, breakdown };
 }
 
 /** @param {any} total */
@@ -158,8 +143,10 @@ function costHint(total) {
 /** @param {any} total */
 function totals(total) {
   const cached = total.cached ? `${percent(total.cached / total.input)} cached` : "None cached";
+  const failed = total.failures ? `${count(total.failures)} of them failed, ` : "";
+  const callsHint = `${failed}${count(total.refusals)} refused`;
   const traffic = [
-    stat({ label: "Calls", value: count(total.calls), hint: `${count(total.refusals)} refused` }),
+    stat({ label: "Calls", value: count(total.calls), hint: callsHint }),
     stat({ label: "Data sent", value: bytes(total.bytes_sent), hint: "To clients" }),
     stat({ label: "Data received", value: bytes(total.bytes_received), hint: "From clients" }),
   ];
@@ -176,7 +163,7 @@ function totals(total) {
  * @param {Report} report
  * @param {Route} route
  */
-function dailyCard({ days, daily }, route) {
+function dailyCard({ period, daily }, route) {
   const names = Object.keys(MEASURES).filter(
     (name) => name === "calls" || MEASURES[name].valueOf(daily.total) > 0,
   );
@@ -189,38 +176,40 @@ function dailyCard({ days, daily }, route) {
   });
   return card(
     { title: `${MEASURES[name].label} per day`, actions: names.length > 1 && picker },
-    dailyChart(days, daily.usage, MEASURES[name]),
+    dailyChart(daysOf(period), daily.usage, MEASURES[name]),
   );
 }
 
 /**
  * @param {string} by
  * @param {any} row
+ * @param {Route} route
  */
-function nameCell(by, row) {
+function nameCell(by, row, { query: { days, from, to } }) {
   const name = row[DIMENSIONS[by].field];
   if (row.caller_name)
     return html`<div class="fw-medium usage-name">${row.caller_name}</div><code>${name}</code>`;
   if (!name) return html`<span class="text-muted">No ${by}</span>`;
   // Names such as "(other)" and "(anonymous)" stand for groups.
   if (name.startsWith("(")) return html`<span class="text-muted">${name}</span>`;
-  if (by === "app") return html`<a href=${href("apps", name, "usage")}>${name}</a>`;
+  if (by === "app")
+    return html`<a href=${href("apps", name, "usage", { days, from, to })}>${name}</a>`;
   if (by === "tenant")
-    return html`<a href=${href("usage", "quotas", { tenant: name })}>${name}</a>`;
+    return html`<a href=${href("usage", { tenant: name, days, from, to })}>${name}</a>`;
   return html`<span class="usage-name">${name}</span>`;
 }
 
 /**
  * @param {string} title
- * @param {string} field
+ * @param {string} name
  * @param {(value: number) => string} [format]
  */
-function amountColumn(title, field, format = count) {
+function amountColumn(title, name, format = count) {
   return {
     title,
-    sort: field,
+    sort: name,
     numeric: true,
-    cell: (/** @type {any} */ row) => format(row[field]),
+    cell: (/** @type {any} */ row) => format(row[name]),
   };
 }
 
@@ -229,11 +218,13 @@ function amountColumn(title, field, format = count) {
  * @param {Route} route
  */
 function breakdownTable({ by, breakdown }, route) {
-  const { label, field } = DIMENSIONS[by];
-  const busiestFirst = [...breakdown.usage].sort((left, right) => right.calls - left.calls);
+  const { label, field: name } = DIMENSIONS[by];
+  const rows = [...breakdown.usage];
+  if (by !== "day") rows.sort((left, right) => right.calls - left.calls);
   const columns = [
-    { title: label, sort: field, cell: (/** @type {any} */ row) => nameCell(by, row) },
+    { title: label, sort: name, cell: (/** @type {any} */ row) => nameCell(by, row, route) },
     amountColumn("Calls", "calls"),
+    ...(breakdown.total.failures ? [amountColumn("Failed", "failures")] : []),
     amountColumn("Refused", "refusals"),
     amountColumn("Sent", "bytes_sent", bytes),
     amountColumn("Received", "bytes_received", bytes),
@@ -241,15 +232,15 @@ function breakdownTable({ by, breakdown }, route) {
   if (tokensOf(breakdown.total))
     columns.push(amountColumn("Input tokens", "input"), amountColumn("Output tokens", "output"));
   if (breakdown.total.cost) columns.push(amountColumn("Cost", "cost", cost));
-  if (busiestFirst.some((row) => Number.isInteger(row.budget_remaining))) {
+  if (rows.some((row) => Number.isInteger(row.budget_remaining))) {
     const units = (/** @type {number | null} */ left) => (left === null ? "–" : count(left));
     columns.push(amountColumn("Budget left", "budget_remaining", units));
   }
   return table({
     label: `Usage by ${by}`,
     columns,
-    ...paginate(busiestFirst, route, { text: (row) => `${row[field]} ${row.caller_name ?? ""}` }),
-    key: (row) => row[field],
+    ...paginate(rows, route, { text: (row) => searchedText(row, name) }),
+    key: (row) => row[name],
     search: `Search ${by}s`,
     toolbar: segmented({
       label: "Group by",
@@ -263,16 +254,38 @@ function breakdownTable({ by, breakdown }, route) {
   });
 }
 
-/** @param {Report} report */
-function noUsage({ days }) {
+/**
+ * @param {Report} report
+ * @param {Route} route
+ */
+function noUsage({ period, filters }, route) {
+  const whose = filters.tenant && !route.params.app ? ` of ${filters.tenant}` : "";
+  const { from, to, length } = period;
   return card(
     { flush: true },
     emptyState({
       icon: "bar-chart",
-      title: `No usage in the last ${days.length} days`,
+      title: `No usage${whose} ${length ? `in the last ${length} days` : `from ${from} to ${to}`}`,
       text: "Requests appear here within about 15 seconds.",
     }),
   );
+}
+
+/**
+ * The name is not checked, because a deleted tenant still has usage.
+ * @param {Route} route
+ */
+function tenantPicker({ query }) {
+  /** @param {Event} event */
+  const choose = (event) => {
+    const tenant = /** @type {HTMLInputElement} */ (event.target).value.trim();
+    setQuery({ tenant, match: "", offset: "" });
+  };
+  const { suggest } = namesOf("tenant");
+  const value = query.tenant;
+  return html`<div class="usage-picker" @change=${choose}>
+    ${field({ name: "tenant", label: "Tenant", placeholder: "All tenants", value, suggest })}
+  </div>`;
 }
 
 /**
@@ -283,13 +296,14 @@ function details(report, route) {
   const { by, filters, breakdown } = report;
   const app = filters.app ? ["--app", filters.app] : [];
   const tenant = filters.tenant ? ["--tenant", filters.tenant] : [];
+  const period = ["--from", filters.from, "--to", filters.to];
   const truncated = "This table is cut off. Choose a shorter period, or export the data as CSV.";
   return html`
     ${totals(report.daily.total)}
     ${dailyCard(report, route)}
     ${breakdown.complete ? nothing : notice("warning", truncated)}
     ${breakdownTable(report, route)}
-    ${cli(command("usage", ...tenant, ...app, "--from", filters.from, "--by", by))}
+    ${cli(command("usage", ...tenant, ...app, ...period, "--by", by))}
   `;
 }
 
@@ -299,14 +313,11 @@ function details(report, route) {
  */
 function render(report, route) {
   const hasUsage = report.daily.usage.length > 0;
+  const exportTable = () => downloadCsv(report.filters, report.by, route.query.match ?? "");
   const actions = html`
-    ${segmented({
-      label: "Period",
-      options: PERIODS.map((value) => ({ value, label: `${value} days` })),
-      value: chosen(route.query.days, PERIODS),
-      onChange: (days) => setQuery({ days, offset: "" }),
-    })}
-    ${button({ label: "Export CSV", disabled: !hasUsage, onClick: () => downloadCsv(report) })}
+    ${canChooseTenant(route) ? tenantPicker(route) : nothing}
+    ${periodPicker(report.period)}
+    ${button({ label: "Export CSV", disabled: !hasUsage, onClick: exportTable })}
   `;
   return page(
     {
@@ -316,7 +327,7 @@ function render(report, route) {
     },
     html`
       ${route.params.app ? nothing : sectionSwitch("usage")}
-      ${hasUsage ? details(report, route) : noUsage(report)}
+      ${hasUsage ? details(report, route) : noUsage(report, route)}
     `,
   );
 }

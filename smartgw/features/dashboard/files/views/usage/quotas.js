@@ -137,7 +137,7 @@ function chooseTenant(event) {
 /** @param {Data} data */
 function tenantPicker({ tenant }) {
   if (session.tenants?.length === 1) return nothing;
-  return html`<div class="quota-tenant" @change=${chooseTenant}>
+  return html`<div class="usage-picker" @change=${chooseTenant}>
     ${field({ ...namesOf("tenant"), name: "tenant", label: "Tenant", placeholder: tenant })}
   </div>`;
 }
