@@ -7,6 +7,7 @@ from smartgw.control.api.services import PathParameter, Tag
 from smartgw.control.context import Context
 from smartgw.telemetry.metrics import Family
 from smartgw.telemetry.problem import Finding, ProblemType
+from smartgw_hosts.tasks import Tasks
 
 if TYPE_CHECKING:
     from aiohttp import web
@@ -17,7 +18,6 @@ if TYPE_CHECKING:
     from smartgw.control.handover import IncomingHandover
     from smartgw.settings.gateway import Settings
     from smartgw.state.config_state import ConfigState, StateDiff
-    from smartgw_hosts.tasks import Tasks
 
 __all__ = ["Feature", "PathParameter", "Tag"]
 
