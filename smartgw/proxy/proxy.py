@@ -1,7 +1,8 @@
 """The request lifecycle, from the request head to the access log entry.
 
 `accept` runs the filters and then hands the request to `Targets`. `reply` and the methods after it
-relay the response, and `refuse` sends an error instead. Every exchange ends in `settle`.
+relay the response, and `refuse` sends an error instead. Every exchange ends in `settle`. If the app
+accepts a request before it has read the body, that waits for `end_upload`.
 
 These attributes of `Exchange` recur:
 
@@ -346,6 +347,8 @@ class Proxy(ExchangeHandler):
                 exchange.buffer_for_retry(payload)
             exchange.upstream.send_body(payload)
             return
+        if exchange.is_answered:
+            return  # the app has left, and the rest only keeps the client's connection usable
         exchange.buffer_body(payload)
         if exchange.pending_size > PENDING_LIMIT:
             exchange.downstream.pause_reading()
@@ -375,6 +378,13 @@ class Proxy(ExchangeHandler):
         elif exchange.upstream is not None:
             exchange.sent = Sent.FULL
             exchange.upstream.send_end(trailers)
+        if exchange.is_answered:
+            self.end_upload(exchange)
+
+    def end_upload(self, exchange: Exchange) -> None:
+        self.router.drop(exchange)
+        exchange.downstream.end_upload(exchange)
+        self.settle(exchange)
 
     # ---- upstream events (see router.py) ----
 
@@ -416,6 +426,12 @@ class Proxy(ExchangeHandler):
 
     def retry_unprocessed(self, exchange: Exchange) -> None:
         self.router.on_unprocessed(exchange)
+
+    def upload_refused(self, exchange: Exchange) -> None:
+        self.router.drop(exchange)
+        # A response that still waits for a plugin or an encoder stops the upload when it ends.
+        if exchange.is_answered and not exchange.downstream.skip_upload(exchange):
+            self.end_upload(exchange)
 
     def upstream_failed(self, exchange: Exchange, reason: Reason, detail: str) -> None:
         """Handle a malformed or incomplete response. Only one that has not begun can be retried."""
@@ -628,11 +644,11 @@ class Proxy(ExchangeHandler):
         self._finish_reply(exchange)
 
     def _finish_reply(self, exchange: Exchange) -> None:
-        """End an exchange whose response has been sent completely."""
-        if not exchange.request_done:
-            # The host responded early, so stop sending the request body (RFC 9112 9.5).
-            self.router.drop(exchange)
-        self.settle(exchange)
+        """End an exchange whose response has been sent completely, unless its upload goes on."""
+        if exchange.is_answered:
+            exchange.is_body_timed = False  # the rest of the upload is not the host's time
+        else:
+            self.settle(exchange)
 
     def switch(self, exchange: Exchange, head: ResponseHead, stream: UpstreamStream) -> None:
         """Start relaying after a 101 response, or send 502 if it does not match the request."""

@@ -28,8 +28,10 @@ from smartgw.telemetry.labels import TokenKind
 from smartgw.telemetry.model_counts import CallReport
 from smartgw.telemetry.traces import Trace
 from smartgw.transport.client_address import ClientAddress
+from smartgw.transport.headers import first_value
 from smartgw.transport.limit_headers import LimitHeaders
 from smartgw_hosts import write_guard as guard
+from smartgw_hosts.http.early_responses import accepts_body
 from smartgw_hosts.http.heads import HTTP_11, RequestHead, ResponseHead
 
 SAFE_METHODS: Final = frozenset(method.encode() for method in guard.SAFE_METHODS)
@@ -65,6 +67,7 @@ class ResponseState(Enum):
     WAITING = auto()  # nothing, which is the only state that allows a retry
     INTERIM = auto()  # a 1xx response
     STARTED = auto()  # the final response head
+    ANSWERED = auto()  # the whole response, while its request is still arriving
     ENDED = auto()  # all that it will get
 
 
@@ -126,6 +129,14 @@ class Downstream(ABC):
     def reset(self) -> None:
         """Abort the connection or stream, so that the client sees an incomplete response."""
 
+    def skip_upload(self, exchange: Exchange) -> bool:
+        """Drop the rest of an answered request, if that saves the connection. Return True if so."""
+        return False
+
+    def end_upload(self, exchange: Exchange) -> None:
+        """Release an answered exchange. If its request is incomplete, stop the client."""
+        return
+
     def when_flushed(self, callback: Callable[[], None]) -> None:
         """Call `callback` once an ended response no longer waits for HTTP/2 flow control."""
         callback()
@@ -181,7 +192,7 @@ class UpstreamStream(ABC):
 
     @abstractmethod
     def send_end(self, trailers: list[bytes]) -> None:
-        """End the request body."""
+        """End the request body. After a complete response, this also leaves the exchange."""
 
     @abstractmethod
     def pause_reading(self) -> None:
@@ -557,6 +568,7 @@ _BUFFERED: Final[RequestState] = RequestState.BUFFERED
 _STREAMED: Final[RequestState] = RequestState.STREAMED
 _WAITING: Final[ResponseState] = ResponseState.WAITING
 _STARTED: Final[ResponseState] = ResponseState.STARTED
+_ANSWERED: Final[ResponseState] = ResponseState.ANSWERED
 _ENDED: Final[ResponseState] = ResponseState.ENDED
 _NO_LINES: Final[list[bytes]] = []
 
@@ -735,6 +747,26 @@ class Exchange:
     def ended(self) -> bool:
         """Whether the exchange has ended, so that later events are ignored."""
         return self.response_state is _ENDED
+
+    @property
+    def is_answered(self) -> bool:
+        """Whether the response is complete, and the exchange goes on for the rest of the body."""
+        return self.response_state is _ANSWERED
+
+    @property
+    def is_uploading(self) -> bool:
+        """Whether more of the request body is due, and an upstream takes it."""
+        return self.upstream is not None and not self.request_done
+
+    def outlives_response(self, status: int) -> bool:
+        """Return whether the upstream gets the rest of the body after a response with `status`."""
+        request = self.request
+        # Without its 100 Continue, a client may or may not send the body (RFC 9110 10.1.1).
+        if not accepts_body(status) or (request.expect and not self.received):
+            return False
+        # A gRPC call ends with its response, and reports even a refusal with status 200.
+        media_type = first_value(request.lines, b"content-type") or b""
+        return not media_type.lower().startswith(b"application/grpc")
 
     def may_retry(self, failure: AttemptFailure) -> bool:
         """Return whether the request may be sent again after a failure."""

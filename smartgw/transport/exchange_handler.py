@@ -76,6 +76,10 @@ class ResponseHandler(ABC):
     def upstream_failed(self, exchange: Exchange, reason: Reason, detail: str) -> None:
         """Handle a malformed or incomplete response to a partly or fully sent request."""
 
+    def upload_refused(self, exchange: Exchange) -> None:
+        """Handle an upstream that has closed after its response, but before the request's end."""
+        return
+
     # ---- internal errors ----
 
     def run(self, exchange: Exchange, callback: Callable[..., object], *arguments: object) -> None:
@@ -126,6 +130,10 @@ class ExchangeHandler(ResponseHandler):
     @abstractmethod
     def body_end(self, exchange: Exchange, trailers: list[bytes]) -> None:
         """Process the end of the request body."""
+
+    @abstractmethod
+    def end_upload(self, exchange: Exchange) -> None:
+        """End an exchange that `is_answered`, because no more of its request will be sent."""
 
     @abstractmethod
     def fail(self, exchange: Exchange, reason: Reason, detail: str = "") -> None:

@@ -13,7 +13,7 @@ from smartgw.base.client_ip import client_ip_key
 from smartgw.base.errors import Reason
 from smartgw.transport.body_memory import ClientMemory
 from smartgw.transport.client_address import ClientAddress
-from smartgw.transport.exchange import SAFE_METHODS, Downstream, Exchange
+from smartgw.transport.exchange import SAFE_METHODS, Downstream, Exchange, ResponseState
 from smartgw.transport.exchange_handler import ExchangeHandler
 from smartgw_hosts.ticks import until_tick
 
@@ -249,7 +249,11 @@ class TimedDownstream(Downstream):
 
     def await_body(self, exchange: Exchange) -> None:
         """Set the deadline for the next part of the request body."""
-        if exchange.status:
+        if exchange.is_answered:
+            # A body that is being dropped keeps its first deadline, because it might never end.
+            if exchange.upstream is not None:
+                self.deadline = self._timing.loop.time() + self._timing.timeouts.request_body
+        elif exchange.status:
             # In a bidirectional stream, as in gRPC, data from either side resets the timeout.
             self.await_progress(written=False)
         else:
@@ -257,6 +261,13 @@ class TimedDownstream(Downstream):
             now = self._timing.loop.time()
             body = now + self._timing.timeouts.request_body
             self.deadline = min(body, self._response_deadline(exchange, now))
+
+    def await_upload(self, exchange: Exchange) -> None:
+        """Keep an exchange whose response is complete, for the rest of its request body."""
+        exchange.response_state = ResponseState.ANSWERED
+        self._unsent = 0
+        self.deadline = self._timing.loop.time() + self._timing.timeouts.linger
+        self.await_body(exchange)
 
     def await_response(self, exchange: Exchange) -> None:
         """Set the deadline for the response head, because the request is complete."""
@@ -289,7 +300,9 @@ class TimedDownstream(Downstream):
         self.deadline = self._timing.loop.time() + self._idle_timeout(self.exchange)
 
     def _idle_timeout(self, exchange: Exchange | None) -> float:
-        """Return the idle timeout within a response."""
+        """Return the idle timeout within a response, or within a request that outlives it."""
+        if exchange is not None and exchange.is_answered:
+            return self._timing.timeouts.request_body
         if exchange is not None and exchange.idle_timeout:
             return exchange.idle_timeout
         return self._timing.timeouts.response_body
@@ -307,7 +320,9 @@ class TimedDownstream(Downstream):
             self.expired()
             return
         exchange.request.keep_alive = False
-        if (
+        if exchange.is_answered:
+            handler.run(exchange, handler.end_upload)
+        elif (
             not (exchange.request_done or self.paused or exchange.status)
             and timeouts.request_body <= exchange.timeout
             and (exchange.response_deadline > now or exchange.request.method not in SAFE_METHODS)
@@ -322,6 +337,8 @@ class TimedDownstream(Downstream):
         previous, unsent_now = self._unsent, 0
         if exchange is None or exchange.status:
             unsent_now = self.unsent()
+            if exchange is not None and exchange.is_answered and exchange.upstream is not None:
+                unsent_now += exchange.upstream.unsent()
         elif not exchange.request_done and exchange.request.method not in SAFE_METHODS:
             unsent_now = 0 if exchange.upstream is None else exchange.upstream.unsent()
         self._unsent = unsent_now

@@ -10,10 +10,12 @@ import asyncio
 from abc import abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final, Protocol, cast
 
 from smartgw_hosts.http import http2_library
 from smartgw_hosts.http.buffer_budget import TIGHT_STREAM_BYTES, BufferBudget, BufferingStream
+from smartgw_hosts.http.early_responses import abort_if_stalled
 from smartgw_hosts.http.heads import HeadLimits
 from smartgw_hosts.http.http2_library import (
     ConnectionClosed,
@@ -615,8 +617,8 @@ class RequestStream(ReceivingStream, Protocol):
     """A stream opened by the peer."""
 
     @property
-    def upgraded(self) -> bool:
-        """Whether the stream relays another protocol."""
+    def reads_on(self) -> bool:
+        """Whether the peer's data is still needed after this endpoint has ended its side."""
 
     def lost(self) -> None:
         """Handle the end of the stream."""
@@ -706,7 +708,7 @@ class Http2ServerSession[RequestT: RequestStream](Http2Session):
             self._pending_resets.discard(number)
             if (stream := streams.pop(number, None)) is not None:
                 self._blocked.discard(stream)
-                if len(events) > len(ended) and stream.upgraded:
+                if len(events) > len(ended) and stream.reads_on:
                     _deliver_last_data(stream, events)
                 self._release_buffers(stream)
                 stream.lost()
@@ -857,6 +859,14 @@ class Http2ClientSession[ResponseT: ResponseStream](Http2Session):
                 # Too many resets: send new requests over another connection.
                 self._draining = True
 
+    def cancel_if_stalled(self, stream: SessionStream) -> None:
+        """Let an answered stream send the rest of its ended request, as long as the peer reads."""
+        abort_if_stalled(self.loop, partial(self._unsent_on, stream), partial(self.cancel, stream))
+
+    def _unsent_on(self, stream: SessionStream) -> int:
+        # The last frame counts too, because a closed window holds back even an empty one.
+        return self.queued_bytes(stream.number) + 1 if self.is_stream_open(stream) else 0
+
     def _reset_finished(self, number: int) -> None:
         if number in self.streams:
             self.cancel(self.streams[number], NO_ERROR)
@@ -912,10 +922,12 @@ class Http2ClientSession[ResponseT: ResponseStream](Http2Session):
 
 
 def _deliver_last_data(stream: RequestStream, events: list[Any]) -> None:
-    """Relay the data that arrived together with the end of a stream."""
+    """Pass on the data that arrived together with the end of a stream."""
     for event in events:
         if type(event) is DataReceived and event.stream_id == stream.number:
             stream.take_body(event.data, event.end_stream)
+        elif type(event) is TrailersReceived and event.stream_id == stream.number:
+            stream.take_end(_lines(event.headers))
 
 
 def _batch_end(data: bytes, start: int) -> int:

@@ -13,6 +13,7 @@ from smartgw_hosts import system
 from smartgw_hosts.http.buffer_budget import BufferBudget
 from smartgw_hosts.http.chunked import ChunkedBody, chunk, last_chunk
 from smartgw_hosts.http.connection_auth import authenticates_connection
+from smartgw_hosts.http.early_responses import STALL_SECONDS, accepts_body
 from smartgw_hosts.http.heads import (
     CHUNKED,
     DROP,
@@ -41,12 +42,6 @@ from smartgw_hosts.write_guard import SAFE_METHODS
 
 MAX_HEADS_PER_ITERATION: Final = 16
 """Maximum number of 1xx heads that are processed at once."""
-APP_STALL_SECONDS: Final = 20.0
-"""How long an app may read nothing of a request that it has answered, or whose visitor has left."""
-VISITOR_STALL_SECONDS: Final = 3.0
-"""How long a visitor may send nothing of a request that the app has accepted. It may be waiting
-for the response.
-"""
 _PROGRESS_CHECK_SECONDS: Final = 0.1
 _SPOOL_READ_BYTES: Final = 262_144
 
@@ -161,11 +156,10 @@ class AppConnection(asyncio.Protocol):
         self._is_full = False  # the app is applying back-pressure
         self._spool: Spool | None = None  # the part of the body that waits for the app
         self._trailers: list[bytes] | None = None  # the end of the request, if it follows the spool
-        self._body_to_come = 0  # bytes that the client has announced, and not passed on yet
         self._is_body_open = False  # the end of the request has not been written
         self._awaits_continue = False
-        self._is_accepted = False  # the response has a 2xx status
-        self._withheld: Callable[[], None] | None = None  # delivers the last part of the response
+        self._is_accepted = False  # the response's status does not refuse the request body
+        self._is_answered = False  # the response is complete
         self._is_finishing = False  # no client is left, and the rest of the request is being sent
         self._timer: asyncio.Handle | None = None
 
@@ -181,6 +175,11 @@ class AppConnection(asyncio.Protocol):
             self._is_readable = system.readable_check(self._fd)
         return not self._is_readable()
 
+    @property
+    def wants_body(self) -> bool:
+        """Whether the app may go on reading the request, although it has responded."""
+        return self._is_accepted and not self._awaits_continue and not self.transport.is_closing()
+
     def send_request(self, client: Client | None, request: RequestHead, head: bytes) -> None:
         """Send a request head. The response goes to `client`."""
         self._client = client
@@ -194,14 +193,13 @@ class AppConnection(asyncio.Protocol):
         provider = self._pool.provider
         self._salt = range(0) if provider is None else provider.omitted_salt(request)
         self._body_sent = 0
-        self._body_to_come = request.length
+        self._is_answered = False
         self._is_body_open = request.length != 0
         self._awaits_continue = request.expect
         self._write(head if provider is None else provider.rewrite_request(head, time.monotonic()))
 
     def send_body(self, payload: bytes) -> None:
         """Send a part of the request body."""
-        self._body_to_come -= len(payload)
         self._awaits_continue = False
         if self._spool is None:
             self._write_body(payload)
@@ -210,7 +208,7 @@ class AppConnection(asyncio.Protocol):
 
     def send_spool(self, spool: Spool) -> None:
         """Send the start of the request body as fast as the app reads it, and close `spool`."""
-        self._body_to_come -= spool.size
+        self._awaits_continue = False
         self._spool = spool
         self._write_spool()
 
@@ -243,8 +241,6 @@ class AppConnection(asyncio.Protocol):
 
     def send_end(self, trailers: list[bytes]) -> None:
         """End the request body."""
-        if self._withheld is not None:
-            self._call_later(0.0, self._deliver_withheld)
         if self._spool is not None:
             self._trailers = trailers
             return
@@ -260,7 +256,6 @@ class AppConnection(asyncio.Protocol):
     def release(self, *, clean: bool) -> None:
         """Detach the client, and pool the connection if the exchange was `clean` and complete."""
         self._client = None
-        self._withheld = None
         if self.transport.is_closing():
             self.transport.abort()
         elif not clean:
@@ -304,7 +299,7 @@ class AppConnection(asyncio.Protocol):
             since = now
         if not unsent:
             close()
-        elif now - since >= APP_STALL_SECONDS:
+        elif now - since >= STALL_SECONDS:
             reset(self.transport)
         else:
             check = partial(self._close_if_sent, close, unsent, since)
@@ -357,10 +352,7 @@ class AppConnection(asyncio.Protocol):
         self._pool.opened(self)
 
     def data_received(self, data: bytes) -> None:
-        if self._withheld is not None:
-            self._keep_alive = False
-            return
-        if self._client is None or self.reusable:
+        if self._client is None or self._is_answered:
             # An unsolicited response would be mistaken for the response to the next request.
             self.reusable = False
             if self._client is None:
@@ -377,7 +369,7 @@ class AppConnection(asyncio.Protocol):
         """Process received data, but only a limited part in each event loop iteration."""
         heads = 0
         try:
-            while self._input and self._client is not None and not self.reusable:
+            while self._input and self._client is not None and not self._is_answered:
                 if heads == MAX_HEADS_PER_ITERATION or (
                     self._body is not None and not self._read_body()
                 ):
@@ -394,7 +386,7 @@ class AppConnection(asyncio.Protocol):
             # The gateway replaces our error page, so only this log has the reason.
             _log_limited(logging.WARNING, "app_malformed", detail)
             self._fail("app_malformed", detail)
-        if self.reusable and self._input:
+        if self._is_answered and self._input:
             self.reusable = False
             self._consume(len(self._input))
 
@@ -440,7 +432,7 @@ class AppConnection(asyncio.Protocol):
         if response.status == 100:
             self._awaits_continue = False
         elif response.status >= 200:
-            self._is_accepted = response.status < 300
+            self._is_accepted = accepts_body(response.status)
             self._pool.last_answered = self._number
             self._body = body_parser(response.length)
             self._until_close = response.length == UNTIL_CLOSE
@@ -449,9 +441,6 @@ class AppConnection(asyncio.Protocol):
             # would fail a request that is sent at that moment.
             if response.length == CHUNKED and _EVENT_STREAM.search(raw) is not None:
                 self._keep_alive = False
-            if response.length == 0 and self._is_early():
-                self._withhold(partial(self._client.on_head, raw, response))
-                return False
         self._client.on_head(raw, response)
         if self._client is not None and self._body is not None and self._body.done:
             self._end()
@@ -463,54 +452,19 @@ class AppConnection(asyncio.Protocol):
         body = self._body
         payload, end = body.feed_batch(self._input, self._offset)
         self._consume(end)
-        if body.done and self._is_early():
-            self._withhold(partial(self._deliver_body, payload))
-            return True
-        self._deliver_body(payload)
+        if payload:
+            self._client.on_body(payload)
         if body.done:
             self._end()
         return body.done or not self._input
 
-    def _deliver_body(self, payload: bytes) -> None:
-        if payload and self._client is not None:
-            self._client.on_body(payload)
-
-    def _is_early(self) -> bool:
-        """Return whether the app has accepted a request whose announced body is still arriving."""
-        return self._body_to_come > 0 and self._is_accepted and not self._awaits_continue
-
-    def _withhold(self, deliver: Callable[[], None]) -> None:
-        """Delay the last part of a response, after which gateways send no more of the request."""
-        self._withheld = deliver
-        self._keep_alive = self._keep_alive and not self._input
-        self._consume(len(self._input))
-        self._deliver_if_stalled(-1, 0.0)
-
-    def _deliver_if_stalled(self, to_come_before: int, since: float) -> None:
-        now = time.monotonic()
-        if self._body_to_come != to_come_before:
-            since = now
-        if now - since >= (APP_STALL_SECONDS if self._is_full else VISITOR_STALL_SECONDS):
-            self._deliver_withheld()
-        else:
-            check = partial(self._deliver_if_stalled, self._body_to_come, since)
-            self._call_later(_PROGRESS_CHECK_SECONDS, check)
-
-    def _deliver_withheld(self) -> None:
-        deliver, self._withheld = self._withheld, None
-        if deliver is not None:
-            deliver()
-            if self._client is not None:
-                self._end()
-
     def _end(self) -> None:
+        """Complete the response. The client may go on sending the request until `release`."""
         assert self._client is not None
         assert self._body is not None
+        self._is_answered = True
         self.reusable = self._keep_alive and not self._input
-        client = self._client
-        if not self.reusable:
-            self._client = None  # ignore any further data from the app
-        client.on_end(self._body.trailers)
+        self._client.on_end(self._body.trailers)
 
     def _fail(self, error: str, detail: str) -> None:
         client, self._client = self._client, None
@@ -521,13 +475,15 @@ class AppConnection(asyncio.Protocol):
 
     def eof_received(self) -> bool:
         """Close the connection, unless the app has answered and may still read the request."""
-        if self._withheld is not None:
-            self._keep_alive = False
+        self._read_all()
+        self._keep_alive = self.reusable = False
+        if self._client is not None and self._until_close and not self._is_answered:
+            self._end()
+        if self._is_finishing or (self._client is not None and self._is_answered):
             return True
-        self._closed(None, at_eof=True)
-        if not self._is_finishing:
-            self.transport.abort()
-        return self._is_finishing
+        self._closed(None)
+        self.transport.abort()
+        return False
 
     def connection_lost(self, exc: Exception | None) -> None:
         # After a failed write, an early response such as a 413 may still be unread. With
@@ -535,7 +491,8 @@ class AppConnection(asyncio.Protocol):
         readable = exc is not None and self._pool.tls is None
         if readable and self._client is not None and (leftover := unread(self._fd)):
             self.data_received(leftover)
-        self._closed(exc, at_eof=False)
+        self._read_all()
+        self._closed(exc)
         self._pool.lost(self)
         if self._spool is not None:
             self._spool.close()
@@ -544,18 +501,15 @@ class AppConnection(asyncio.Protocol):
             self._timer.cancel()
             self._timer = None
 
-    def _closed(self, exc: Exception | None, *, at_eof: bool) -> None:
+    def _read_all(self) -> None:
         # TLS reports close_notify together with the last data, even while reading is paused.
         while self._read_scheduled:
             self._resume_read()
-        self._deliver_withheld()
+
+    def _closed(self, exc: Exception | None) -> None:
         client, self._client = self._client, None
         self.reusable = False
         if client is None:
-            return
-        # An abort, for example after a forged TLS record, has no exception either.
-        if self._until_close and at_eof:
-            client.on_end([])
             return
         detail = "the app closed the connection before completing its response"
         client.on_error("app_closed", detail, sent=not self._left_unread(exc))

@@ -10,6 +10,7 @@ from enum import Enum, auto
 from typing import Final, Protocol, cast
 
 from smartgw_hosts.http.chunked import chunk, last_chunk
+from smartgw_hosts.http.early_responses import accepts_body
 from smartgw_hosts.http.heads import (
     CHUNKED,
     CODING,
@@ -202,6 +203,11 @@ class HttpConnection(SidecarConnection):
         """Whether the connection still processes requests."""
         return self._reading is not Reading.LINGER and self._writing is not Writing.CLOSED
 
+    @property
+    def _is_uploading(self) -> bool:
+        """Whether the response is complete, and the app still gets the rest of the request."""
+        return self._writing is Writing.DONE and self._reading is Reading.BODY
+
     # --- the connection
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -217,6 +223,8 @@ class HttpConnection(SidecarConnection):
 
         The transport closes once all data is written. A relay keeps running.
         """
+        while self._is_uploading and self._input:
+            self._advance()  # the gateway closes as soon as it has sent an answered request
         self._writing = Writing.CLOSED
         self.deadline = time.monotonic() + FLUSH_TIMEOUT
         self._abandon_upload()
@@ -277,10 +285,11 @@ class HttpConnection(SidecarConnection):
     def _update_deadline(self) -> None:
         """Set the current request's deadline according to which side we are waiting for."""
         responding = self._writing in (Writing.PENDING, Writing.STREAMING)
-        if not responding or self._reading not in (Reading.BODY, Reading.DONE):
+        in_request = responding and self._reading in (Reading.BODY, Reading.DONE)
+        if not in_request and not self._is_uploading:
             return
         now = time.monotonic()
-        if self._client_full:
+        if self._client_full or (self._app_full and not responding):
             self.deadline = now + WRITE_TIMEOUT
         elif not self._body.done and not self._app_full:
             self.deadline = now + BODY_TIMEOUT
@@ -521,9 +530,9 @@ class HttpConnection(SidecarConnection):
                 if response.status == 100:
                     self._request.expect = False
             return
-        if self._request.expect and not self._body.done:
-            # The client may or may not send the body (RFC 9110 10.1.1), so later bytes are
-            # ambiguous.
+        if not self._body.done and (self._request.expect or accepts_body(response.status)):
+            # The client may or may not send an expected body (RFC 9110 10.1.1), so later bytes are
+            # ambiguous. Behind an accepted one, the next request would wait for the app to read it.
             self._close_after = True
         self._close_after = self._close_after or self._registry.stopping
         self._response_head = raw
@@ -576,8 +585,7 @@ class HttpConnection(SidecarConnection):
         """Handle a missing, incomplete or malformed response from the app."""
         self._drop_app()
         if self._writing is Writing.DONE:
-            if self._reading is Reading.BODY:
-                self._reading = Reading.DISCARD
+            self._stop_upload()
         elif self._writing is Writing.STREAMING:
             # Truncate the client's response too. In HTTP/1.0 only a reset signals truncation.
             self._writing = Writing.CLOSED
@@ -609,10 +617,18 @@ class HttpConnection(SidecarConnection):
         if self._body.done:
             self._next_request()
             return
+        assert self._request is not None
+        # In HTTP/1.0, the response may end only with the connection.
+        if self._app is not None and self._app.wants_body and self._request.version > HTTP_10:
+            self._update_deadline()
+        else:
+            self._stop_upload()
+
+    def _stop_upload(self) -> None:
+        """Drop the rest of an answered request."""
+        self._drop_app()
+        self._reading = Reading.DISCARD
         self.deadline = time.monotonic() + LINGER
-        if self._app is None or not self._app.reusable:
-            self._drop_app()
-            self._reading = Reading.DISCARD
         if self._close_after:
             self._linger()
         else:

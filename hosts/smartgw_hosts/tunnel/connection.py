@@ -384,6 +384,7 @@ class TunneledRequest:
         "_control_body",
         "_done",
         "_h2",
+        "_is_answered",
         "_key",
         "_owner",
         "_owner_unknown",
@@ -423,6 +424,7 @@ class TunneledRequest:
         self._blocked = False
         self._connecting: asyncio.Task[Any] | None = None
         self._done = False  # the entire request has arrived
+        self._is_answered = False  # the response is complete
         self._key = b""
         self._pending: list[bytes] = []
         self._upload: Upload | None = None
@@ -438,6 +440,11 @@ class TunneledRequest:
     def upgraded(self) -> bool:
         """Whether the app has switched to another protocol."""
         return self._relay is not None
+
+    @property
+    def reads_on(self) -> bool:
+        """Whether the gateway's data is still needed after the host has ended its side."""
+        return self.upgraded or (self._is_answered and self._app is not None)
 
     @property
     def is_control(self) -> bool:
@@ -586,6 +593,8 @@ class TunneledRequest:
             self._trailers = trailers
             if self._app is not None:
                 self._app.send_end(trailers)
+                if self._is_answered:
+                    self._end_upload()
             elif self._upload is not None and self._upload.is_collecting:
                 self._upload.end(b"", trailers)
 
@@ -791,9 +800,11 @@ class TunneledRequest:
         self._tunnel.flush_soon()
 
     def on_error(self, error: str, detail: str, *, sent: bool = True) -> None:
-        """Handle a missing, incomplete or malformed response from the app."""
+        """Handle a missing, incomplete or malformed response, or a close after a complete one."""
         self._drop_app(clean=False)
-        if self._responding:
+        if self._is_answered:
+            self._end_upload()
+        elif self._responding:
             self.reset()
         else:
             self._send_local_reply(
@@ -828,8 +839,14 @@ class TunneledRequest:
         self._finish()
 
     def _finish(self) -> None:
-        """End the response. The rest of the request is not needed."""
+        """End the response. An app that has accepted the request still gets the rest of it."""
         self._tunnel.flush_soon()
+        self._is_answered = True
+        has_more_body = not self._done and not self._key  # a WebSocket request never ends
+        if not has_more_body or self._app is None or not self._app.wants_body:
+            self._end_upload()
+
+    def _end_upload(self) -> None:
         self._drop_app(clean=self._done)
         if not self._done:
             self._tunnel.stop_receiving(self)

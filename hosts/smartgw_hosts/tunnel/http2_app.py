@@ -6,6 +6,7 @@ from typing import Final, Protocol, cast
 from smartgw_hosts.http import http2_library
 from smartgw_hosts.http.buffer_budget import BufferingStream
 from smartgw_hosts.http.connection_auth import without_connection_auth
+from smartgw_hosts.http.early_responses import accepts_body
 from smartgw_hosts.http.heads import DROP, RequestHead
 from smartgw_hosts.http.http2_session import CANCEL, REFUSED_STREAM, Http2ClientSession, Pairs
 from smartgw_hosts.http.writer import BufferedWriter, FlushQueue
@@ -172,7 +173,7 @@ class AppSession(Http2ClientSession["AppStream"]):
 class AppStream:
     """One HTTP/2 request to the app, with the same request methods as `AppConnection`."""
 
-    __slots__ = ("_client", "_session", "held", "number", "paused", "window")
+    __slots__ = ("_client", "_is_accepted", "_session", "held", "number", "paused", "window")
 
     def __init__(self, session: AppSession, windows: WindowBudget) -> None:
         self.window = GrowingWindow(windows, _WINDOW_HOLDER)
@@ -180,7 +181,13 @@ class AppStream:
         self.number = 0
         self.paused = False
         self._client: Http2Requester | None = None
+        self._is_accepted = False  # the response's status does not refuse the request body
         self._session = session
+
+    @property
+    def wants_body(self) -> bool:
+        """Whether the app may go on reading the request, although it has responded."""
+        return self._is_accepted and self._session.is_stream_open(self)
 
     # ---- sending to the app ----
 
@@ -215,7 +222,11 @@ class AppStream:
     def release(self, *, clean: bool) -> None:
         """Detach the client, and abort the request if it is incomplete."""
         self._client = None
-        self.reset()
+        if clean and self.wants_body:
+            self._session.resume(self)
+            self._session.cancel_if_stalled(self)
+        else:
+            self.reset()
 
     def reset(self) -> None:
         self._session.cancel(self)
@@ -243,11 +254,10 @@ class AppStream:
 
     def take_head(self, fields: Pairs, done: bool) -> None:
         """Process the head of a response, or of a 1xx response. `done`: there is no body."""
-        client = self._client
-        if client is not None:
-            if done:
-                self._client = None
-            client.on_headers(_forwardable(fields), done)
+        status = fields[0][1]
+        self._is_accepted = status.isdigit() and accepts_body(int(status))
+        if self._client is not None:
+            self._client.on_headers(_forwardable(fields), done)
 
     def take_body(self, payload: bytes, done: bool) -> None:
         """Process a part of the response body."""
@@ -261,9 +271,8 @@ class AppStream:
 
     def take_end(self, trailers: list[bytes]) -> None:
         """Process the end of the response."""
-        client, self._client = self._client, None
-        if client is not None:
-            client.on_end(trailers)
+        if self._client is not None:
+            self._client.on_end(trailers)
 
     def closed(self, error: int) -> None:
         """Handle the stream closing, which is premature if a client is still attached."""

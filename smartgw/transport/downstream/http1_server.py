@@ -1,7 +1,8 @@
 """One HTTP/1.1 connection from a client.
 
 It handles pipelining, keep-alive and timeouts. Before it closes, it reads and drops the rest of a
-request, so that the client can read the response. This is called lingering.
+request, so that the client can read the response. This is called lingering. An exchange whose app
+has accepted the request early lasts until the request's end instead (see `Exchange.is_answered`).
 
 An exchange is one request and its response. The handler routes it, and responds through the `send_`
 methods. `handler.run(exchange, callback, ...)` calls the callback, and confines a crash to that
@@ -254,7 +255,9 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
             self.run_step()
         exchange = self.exchange
         if exchange is not None and not exchange.ended:
-            if not exchange.request_done:
+            if exchange.is_answered:
+                self._handler.end_upload(exchange)
+            elif not exchange.request_done:
                 # The response may still reach a client that has only closed its sending side.
                 self._handler.fail(
                     exchange, Reason.BAD_REQUEST, "the connection ended within the body"
@@ -684,8 +687,8 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
             close: close the connection after this response.
         """
         request = exchange.request
-        # After an early response, the rest of the request body would precede the next request.
-        if close or not exchange.request_done or self._closing or self._listener.retiring:
+        stops_reading = not exchange.request_done and not self._reads_on(exchange, status)
+        if close or stops_reading or self._closing or self._listener.retiring:
             request.keep_alive = False
         if self.client_address.hsts is not None:
             add_hsts(lines, self.client_address.hsts)
@@ -723,6 +726,15 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
             if self._write_paused:
                 # The buffer may have filled before this upstream was attached, so pause it now.
                 self.pause_writing()
+
+    def _reads_on(self, exchange: Exchange, status: int) -> bool:
+        """Return whether another request may follow one that has had an early response.
+
+        After `Connection: close`, curl stops its upload. A peer goes on, and must not queue another
+        client's request behind it.
+        """
+        is_peer = self.client_address.peer_connection is not None
+        return not is_peer and exchange.is_uploading and exchange.outlives_response(status)
 
     def send_body(self, payload: bytes) -> None:
         """Send more of the response body, as a chunk if the response is chunked."""
@@ -839,7 +851,24 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
     # ---- the end of an exchange, and of the connection ----
 
     def _end(self, exchange: Exchange) -> None:
-        """Continue with the next request after a response, or close the connection."""
+        """Handle the end of the response, which usually ends the exchange."""
+        if exchange.is_uploading:
+            self.await_upload(exchange)
+            if not self._response_chunked and not self._response_has_length:
+                self.transport.write_eof()  # nothing else ends such a response
+        elif exchange.request_done or not self.skip_upload(exchange):
+            self.end_upload(exchange)
+
+    def skip_upload(self, exchange: Exchange) -> bool:
+        if not exchange.request.keep_alive:
+            return False
+        # The response has promised to keep the connection, so the next request may be on its way.
+        self.await_upload(exchange)
+        self.resume_reading()
+        return True
+
+    def end_upload(self, exchange: Exchange) -> None:
+        """Continue with the next request, or close the connection."""
         self.exchange = None
         self._chunk_decoder = None
         self._deferred_chunks = b""
@@ -850,7 +879,7 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
             # Bytes after a rejected upgrade request are in the new protocol, and must not be
             # parsed.
             exchange.request.keep_alive = False
-        if exchange.request.keep_alive:
+        if exchange.request.keep_alive and exchange.request_done:
             self.deadline = listener.loop.time() + listener.timeouts.keepalive
             self._must_await_turn = slows_connection(exchange)
             self._process_next()

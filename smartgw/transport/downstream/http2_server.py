@@ -64,6 +64,8 @@ _FREE_HEAD_BYTES: Final = 4_096
 """The size up to which `limits.requests` alone bounds the memory that request heads take."""
 _STREAM_OVERHEAD_BYTES: Final = 4_096
 """The approximate memory of a stream and its exchange, apart from the head."""
+_UPLOAD_PAUSE_SECONDS: Final = 3.0
+"""A client that sends nothing for this long may be waiting for the end of an early response."""
 
 
 class Http2Connection(Http2ServerSession["Http2Stream"]):
@@ -478,8 +480,8 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
 class Http2Stream(TimedDownstream):
     """A stream that carries one exchange or one WebSocket (RFC 8441).
 
-    A response ends in `_finish` or `_reset`. The stream stays open until its last frame is sent,
-    and then the connection calls `lost`.
+    An exchange ends in `end_upload` or `_reset`. The stream stays open until its last frame is
+    sent, and then the connection calls `lost`.
 
     The inherited `count_buffered` updates the stream's memory charge. `limit_buffered` also
     enforces the limit, which may end any request, so it is always called last. The inherited
@@ -488,9 +490,9 @@ class Http2Stream(TimedDownstream):
 
     Attributes:
         number: the stream ID.
-        exchange: the request in progress. None before it starts, after its response has ended, and
-            after an upgrade. Its `request_done` means that the whole request has arrived.
-        response_done: the response is complete or was reset, although frames may still be unsent.
+        exchange: the request in progress. None before it starts, after it has ended, and after an
+            upgrade. Its `request_done` means that the whole request has arrived.
+        response_done: the exchange is complete or was reset, although frames may still be unsent.
         charged: the bytes that are currently charged to the client's address for this stream.
         paused: the receiver of the client's data is not keeping up. Data is still passed on, but
             is not acknowledged, so that the flow control window closes.
@@ -498,8 +500,10 @@ class Http2Stream(TimedDownstream):
         _relay: the protocol that copies a WebSocket's bytes to the upstream, or None.
         _bodyless_exchange: a request with a declared length of 0 whose stream is still open. It is
             not started until the client ends the stream (see `await_end`).
+        _delays_end: the response has come early, and its END_STREAM waits while the upload goes on.
+            curl 7.88 stops sending at that flag, although over HTTP/1.1 it would finish.
         _largest_chunk: the largest part of the response body. The library retains a whole part
-            until its last byte is sent, so `_finish` adds this size to the connection's
+            until its last byte is sent, so `end_upload` adds this size to the connection's
             `retained_bytes`, and `lost` subtracts it.
         _window: decides when the receive window grows. It is created when an upload needs it.
     """
@@ -507,6 +511,7 @@ class Http2Stream(TimedDownstream):
     __slots__ = (
         "_bodyless_exchange",
         "_connection",
+        "_delays_end",
         "_h2",
         "_head_bytes",
         "_largest_chunk",
@@ -529,6 +534,7 @@ class Http2Stream(TimedDownstream):
         self._h2 = h2
         self._bodyless_exchange: Exchange | None = None
         self.held = 0
+        self._delays_end = False
         self._largest_chunk = 0
         self._head_bytes = 0  # the memory charged for the request head
         self._on_closed: Callable[[], None] | None = None  # set by `when_flushed`
@@ -647,6 +653,11 @@ class Http2Stream(TimedDownstream):
         return self._relay is not None
 
     @property
+    def reads_on(self) -> bool:
+        """Whether the client's data is still needed after the gateway has ended its side."""
+        return self.upgraded or (self.exchange is not None and self.exchange.is_answered)
+
+    @property
     def growth(self) -> int:
         """The bytes by which the flow control window has grown."""
         return 0 if self._window is None else self._window.size - _STREAM_WINDOW
@@ -762,13 +773,16 @@ class Http2Stream(TimedDownstream):
         if self.client_address.hsts is not None:
             add_hsts(lines, self.client_address.hsts)
         fields = response_fields(status, lines)
-        self._h2.send_response(self.number, fields, end_stream=done and not payload)
+        # After a redirect, curl stops sending anyway.
+        self._delays_end = exchange.is_uploading and status < 300
+        ends = done and not self._delays_end
+        self._h2.send_response(self.number, fields, end_stream=ends and not payload)
         if payload:
-            self._h2.send_data(self.number, payload, end_stream=done)
+            self._h2.send_data(self.number, payload, end_stream=ends)
             self._largest_chunk = len(payload)
         connection.flush_soon()
         if done:
-            self._finish(exchange)
+            self._end_response(exchange)
         else:
             self.await_progress(written=True)
             connection.account_buffered()  # the unsent response has grown
@@ -787,11 +801,37 @@ class Http2Stream(TimedDownstream):
     def send_end(self, exchange: Exchange, trailers: list[bytes]) -> None:
         """End the response, with trailers if any remain that HTTP/2 allows."""
         if fields := plain_fields(trailers):
+            self._delays_end = False
             self._h2.send_trailers(self.number, fields)
-        else:
+        elif not self._delays_end:
             self._h2.end_stream(self.number)
         self._connection.flush_soon()
-        self._finish(exchange)
+        self._end_response(exchange)
+
+    def _end_response(self, exchange: Exchange) -> None:
+        """Handle the end of the response, which usually ends the exchange."""
+        if exchange.is_uploading:
+            self.await_upload(exchange)
+            self._end_if_upload_pauses(-1)
+        else:
+            self.end_upload(exchange)
+
+    def _end_if_upload_pauses(self, received_before: int) -> None:
+        exchange = self.exchange
+        if exchange is None or not self._delays_end:
+            return
+        received = -1 if self.paused else exchange.received  # waiting for the app is no pause
+        if received == received_before and not self.paused:
+            self._send_delayed_end()
+        else:
+            loop = self._connection.listener.loop
+            loop.call_later(_UPLOAD_PAUSE_SECONDS, self._end_if_upload_pauses, received)
+
+    def _send_delayed_end(self) -> None:
+        self._delays_end = False
+        if self._connection.is_stream_open(self):
+            self._h2.end_stream(self.number)
+            self._connection.flush_soon()
 
     def reset(self) -> None:
         """Abort the stream, so that the client sees that the response is incomplete."""
@@ -806,7 +846,7 @@ class Http2Stream(TimedDownstream):
         if not self.response_done:
             self.response_done = True
             # Once `response_done` is set, `lost` subtracts this size from the connection's
-            # `retained_bytes`. Only `_finish` adds it, and that has not run.
+            # `retained_bytes`. Only `end_upload` adds it, and that has not run.
             self._largest_chunk = 0
         self._release()
         self._h2.reset_stream(self.number, error)
@@ -827,8 +867,10 @@ class Http2Stream(TimedDownstream):
             elif exchange.upstream is not None:
                 exchange.pause_response()
 
-    def _finish(self, exchange: Exchange) -> None:
+    def end_upload(self, exchange: Exchange) -> None:
         """End an exchange whose response is complete, although the client may not have read it."""
+        if self._delays_end:
+            self._send_delayed_end()
         self.response_done = True
         if slows_connection(exchange):
             # This response refused the request because of load. Delay the client's next frames,

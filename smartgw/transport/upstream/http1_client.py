@@ -17,6 +17,7 @@ from smartgw.transport.timeouts import NEVER, DeadlineChecker
 from smartgw.transport.upstream.progress import ProgressWatch
 from smartgw_hosts.http.chunked import ChunkedBody, chunk, last_chunk
 from smartgw_hosts.http.connection_auth import authenticates_connection
+from smartgw_hosts.http.early_responses import abort_if_stalled
 from smartgw_hosts.http.heads import (
     CHUNKED,
     UNTIL_CLOSE,
@@ -51,6 +52,7 @@ class State(Enum):
     PROVING = auto()
     IDLE = auto()
     BUSY = auto()
+    UPLOADING = auto()  # the response is complete, and the request is not
     CLOSED = auto()
 
 
@@ -58,6 +60,7 @@ class State(Enum):
 _PROVING: Final[State] = State.PROVING
 _IDLE: Final[State] = State.IDLE
 _BUSY: Final[State] = State.BUSY
+_UPLOADING: Final[State] = State.UPLOADING
 _CLOSED: Final[State] = State.CLOSED
 
 
@@ -284,7 +287,7 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
                         self._process_head(data)
                 elif self._deferred:
                     self._deferred += data
-                else:
+                elif self.state is not _UPLOADING:
                     self._process_body(data, 0)
             except Exception as error:
                 self._crashed(exchange, error)
@@ -312,12 +315,14 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
             )
         elif exchange is None:
             self.close()
+        elif self.state is _UPLOADING:
+            pass  # the host may have closed only its sending side, or else the next write fails
         elif self.head is not None and self._left == UNTIL_CLOSE:
-            self._detach()
+            self._complete(exchange, self.head, False)
             self.handler.run(exchange, self.handler.reply_end, [])
         else:
             self.handler.run(exchange, self._lost_in_exchange)
-        return None
+        return self.state is _UPLOADING
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.handler.counters.upstream_connections -= 1
@@ -474,6 +479,9 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
         exchange = self.exchange
         if exchange is not None and exchange.request.length == CHUNKED:
             self.transport.write(last_chunk(trailers))
+        if self.state is _UPLOADING:
+            self._detach()
+            self._close_when_sent()
 
     def pause_reading(self) -> None:
         if not self.transport.is_closing():
@@ -523,7 +531,7 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
         elif self.unanswered is not None and self.owner is not None:
             self.deadline = self.owner.unanswered(self, now)
             self.checker.schedule_if_near(self)
-        elif self.head is not None and self.owner is not None:
+        elif self.state is _BUSY and self.head is not None and self.owner is not None:
             self.owner.became_long_lived(self)
 
     # ---- reading a response ----
@@ -593,7 +601,7 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
                 # pipelined request can reuse it.
                 reusable = head.keep_alive and left == 0
                 payload = data[start : start + length] if length else b""
-                self._complete(exchange, reusable)
+                self._complete(exchange, head, reusable)
                 self.handler.reply(exchange, head, payload, True)
                 return
             self._left = left
@@ -630,7 +638,7 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
             if payload:
                 self.handler.reply_body(exchange, payload)
             if body.done and self.exchange is exchange:
-                self._complete(exchange, head.keep_alive and end == len(data))
+                self._complete(exchange, head, head.keep_alive and end == len(data))
                 self.handler.reply_end(exchange, body.trailers, head.nominated)
         elif self._left >= 0:
             left = self._left - len(data)
@@ -638,7 +646,7 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
             if left > 0:
                 self.handler.reply_body(exchange, data)
             else:
-                self._complete(exchange, head.keep_alive and left == 0)
+                self._complete(exchange, head, head.keep_alive and left == 0)
                 self.handler.reply_body(exchange, data[:left] if left else data)
                 self.handler.reply_end(exchange, [])
         else:
@@ -652,15 +660,14 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
                 self.resume_reading()
             self.data_received(deferred)
 
-    def _complete(self, exchange: Exchange, reusable: bool) -> None:
-        """End the exchange after its response, and either reuse or close the connection."""
-        request_done = exchange.request_done
+    def _complete(self, exchange: Exchange, head: ResponseHead, reusable: bool) -> None:
+        """Handle the end of the response: reuse or close the connection, or go on sending."""
         self._served = True
+        if not exchange.request_done or self.transport.get_write_buffer_size():
+            self._complete_early(exchange, head)
+            return
         self._detach()
-        if not request_done or self.transport.get_write_buffer_size():
-            # The host responded without reading the whole request, so discard the unsent data.
-            self.reset()
-        elif self._private:
+        if self._private:
             self.close()
         elif reusable and self.owner is not None and not self.transport.is_closing():
             self.state = _IDLE
@@ -670,6 +677,25 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
             self.owner.release(self)
         else:
             self.close()
+
+    def _complete_early(self, exchange: Exchange, head: ResponseHead) -> None:
+        """Send or discard the rest of an answered request.
+
+        The connection is never reused, because nothing shows that the host has read the body.
+        """
+        if self.transport.is_closing() or not exchange.outlives_response(head.status):
+            self._detach()
+            self.reset()
+        elif exchange.request_done:
+            self._detach()
+            self._close_when_sent()
+        else:
+            self.head = head
+            self.state = _UPLOADING
+
+    def _close_when_sent(self) -> None:
+        self.close()
+        abort_if_stalled(self.loop, self.unsent, self.reset)
 
     def _detach(self) -> None:
         exchange = self.exchange
@@ -684,6 +710,9 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
         self.handler.upstream_failed(exchange, Reason.UPSTREAM_MALFORMED, detail)
 
     def _lost_in_exchange(self, exchange: Exchange) -> None:
+        if self.state is _UPLOADING:
+            self.handler.upload_refused(exchange)
+            return
         if not self._served and self.owner is not None:
             # The host closed the verified connection at its first request, or has crashed.
             self.owner.failed_first_exchange(self)

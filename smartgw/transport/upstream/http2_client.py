@@ -457,13 +457,14 @@ class ClientStream(UpstreamStream):
     """
 
     __slots__ = (
-        "_answered",
         "_client",
         "_grpc_web",
         "_h2",
         "_head",
         "_interim",
+        "_is_uploading",
         "_relay",
+        "_status",
         "_tenant",
         "_upgraded",
         "_upgrading",
@@ -489,7 +490,8 @@ class ClientStream(UpstreamStream):
         self.speaks_grpc = client.speaks_grpc
         self._client = client
         self._h2 = h2
-        self._answered = False
+        self._status = 0  # that of the final response
+        self._is_uploading = False  # the response is complete, and the request is not
         self._head: ResponseHead | None = None
         self._interim = 0
         self._relay: asyncio.Protocol | None = None
@@ -505,12 +507,12 @@ class ClientStream(UpstreamStream):
 
     @property
     def unanswered(self) -> Exchange | None:
-        return None if self._answered else self.exchange
+        return None if self._status else self.exchange
 
     @property
     def responding(self) -> bool:
         """Whether the response has begun and not ended."""
-        return self._answered and self.exchange is not None
+        return self._status != 0 and self.exchange is not None and not self._is_uploading
 
     def mark_long_lived(self) -> None:
         """Note that the stream stays open. Only a container's stream has anything to update."""
@@ -579,6 +581,8 @@ class ClientStream(UpstreamStream):
         # The stream of a WebSocket is ended by its relay.
         if self._client.is_stream_open(self) and not self._upgrading:
             self._client.end_body(self, plain_fields(trailers))
+        if self._is_uploading and self.exchange is not None:
+            self._complete(self.exchange)
 
     def block(self, blocked: bool) -> None:
         relay, exchange = self._relay, self.exchange
@@ -652,7 +656,7 @@ class ClientStream(UpstreamStream):
             else:
                 handler.run(exchange, handler.interim, head)
         else:
-            self._answered = True
+            self._status = head.status
             if head.length < 0 and not done and headers.is_event_stream(head):
                 client.became_long_lived(self)
             if self._grpc_web is not None:
@@ -732,11 +736,8 @@ class ClientStream(UpstreamStream):
         if self._window is not None:
             self._window.close()
         exchange = self.exchange
-        if (
-            exchange is not None
-            and error == REFUSED_STREAM
-            and not (self._answered or self._interim)
-        ):
+        is_unanswered = not (self._status or self._interim)
+        if exchange is not None and error == REFUSED_STREAM and is_unanswered:
             handler = self._client.handler
             handler.run(exchange, handler.retry_unprocessed)
         elif exchange is not None and error == ENHANCE_YOUR_CALM and self._client.reports:
@@ -753,6 +754,8 @@ class ClientStream(UpstreamStream):
         self._relay = None
         if relay is not None:
             relay.connection_lost(None)
+        elif exchange is not None and self._is_uploading:
+            handler.run(exchange, handler.upload_refused)
         elif exchange is not None and self.flushes == self._client.flushes:
             # No part of the request has left this process.
             handler.run(exchange, handler.retry_unprocessed)
@@ -770,19 +773,25 @@ class ClientStream(UpstreamStream):
         handler.run(exchange, handler.upstream_failed, Reason.UPSTREAM_MALFORMED, detail)
 
     def _complete(self, exchange: Exchange) -> None:
-        """End the exchange after its response.
-
-        A host that responded before the end of the request does not need the rest, so the stream is
-        reset. A WebSocket request never ends by itself.
-        """
-        exchange.upstream = None
-        sending = self._upgrading or not exchange.request_done
-        unfinished = sending or (
-            self._client.is_stream_open(self) and self._client.queued_bytes(self.number) > 0
+        """Leave the exchange after its response, unless the host may want more of the request."""
+        client = self._client
+        # A WebSocket request never ends by itself.
+        is_sending = client.is_stream_open(self) and (
+            self._upgrading
+            or self._is_uploading
+            or not exchange.request_done
+            or self.buffered() > 0
         )
+        is_wanted = is_sending and not self._upgrading and exchange.outlives_response(self._status)
+        if is_wanted and not exchange.request_done:
+            self._is_uploading = True
+            return
+        exchange.upstream = None
         self._detach()
-        if unfinished:
-            self._client.cancel(self)
+        if is_wanted:
+            client.cancel_if_stalled(self)
+        elif is_sending:
+            client.cancel(self)
 
     def _detach(self) -> None:
         self.exchange = None

@@ -60,10 +60,11 @@ def notes(site: Site) -> Iterator[App]:
         yield site.serve("notes", port)
 
 
-@pytest.fixture(scope="module")
-def inbox(site: Site) -> Iterator[App]:
+@pytest.fixture(scope="module", params=["host", "url"])
+def inbox(site: Site, request: pytest.FixtureRequest) -> Iterator[App]:
     with apps.early_app(JOURNAL) as port:
-        yield site.serve("inbox", port)
+        serve = site.serve if request.param == "host" else site.serve_as_url
+        yield serve(f"inbox-{request.param}", port)
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,8 +136,7 @@ def node_environment(address: Address) -> dict[str, str]:
 
 def test_the_docs_list_the_differences_that_are_tested() -> None:
     assert set(DIFFERENCES) == {
-        *("Request headers", "Response headers", "Framing", "Uploads", "Early answers"),
-        "Compression",
+        *("Request headers", "Response headers", "Framing", "Uploads", "Compression"),
         "Time limits",  # in tests/e2e/transport/test_timeouts.py
     }
 
@@ -257,8 +257,48 @@ def test_an_app_that_answers_before_it_reads(inbox: App, size: int, http2: bool)
         with address.httpx(http2=http2) as client:
             return client.post("/202", **file_of(size))
 
-    seen = same(inbox, visit, "Early answers")
+    seen = same(inbox, visit)
     assert (seen.client[0], seen.app[0]["size"]) == (202, size)
+
+
+@pytest.mark.parametrize("version", ["--http1.1", "--http2"])
+@pytest.mark.parametrize("is_chunked", [False, True], ids=["sized", "chunked"])
+def test_curl_goes_on_after_an_early_answer(
+    inbox: App, is_chunked: bool, version: str, tmp_path: Path
+) -> None:
+    """Unlike httpx, curl reads while it sends, and stops if it is told to."""
+    file = tmp_path / "file"
+    file.write_bytes(FILE)
+
+    def visit(address: Address) -> str:
+        options = ["--request", "POST", "--header", "Expect:", "--write-out", "%{http_code}"]
+        options += ["--upload-file", "-" if is_chunked else str(file)]
+        with file.open("rb") as piped:
+            command = address.curl("/202", *options, *[version] * (address.scheme == "https"))
+            return output_of(command, stdin=piped)
+
+    seen = same(inbox, visit)
+    assert (seen.client, seen.app[0]["size"]) == ("202", len(FILE))
+
+
+def test_a_body_that_stays_open_beyond_its_answer(inbox: App) -> None:
+    """The client ends its request only after it has read the whole answer."""
+    script = """
+        const url = process.argv[1];
+        const request = require(url.split(':')[0]).request(url, { method: 'POST' });
+        request.on('response', (response) => response.resume().on('end', () => {
+          request.end('after');
+          console.log(response.statusCode);
+        }));
+        request.write('before ');
+    """
+
+    def visit(address: Address) -> str:
+        command = [find_binary("node"), "--eval", script, f"{address.url}/202"]
+        return output_of(command, env=node_environment(address))
+
+    seen = same(inbox, visit)
+    assert (seen.client, seen.app[0]["size"]) == ("202\n", len("before after"))
 
 
 @pytest.mark.parametrize("size", [3 * MIB, len(FILE)], ids=["collected", "streamed"])

@@ -710,8 +710,11 @@ def test_response_before_the_request_is_complete() -> None:
     with app_with_sidecar(script) as (app, running), running.connect() as client:
         client.send(STREAMED_PUT + b"Content-Length: 4\r\n\r\nab")
         assert client.read_response().body == b"first"
-        client.send(b"cd", GET)
-        assert client.read_response().body == b"second"
+        client.send(b"cd")
+        assert client.closed()
+        with running.connect() as second:
+            second.send(GET)
+            assert second.read_response().body == b"second"
     assert app.requests[0].body == b"abcd"
     assert app.accepted == 1
 

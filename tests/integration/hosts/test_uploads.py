@@ -6,7 +6,6 @@ import errno
 import io
 import queue
 import random
-import select
 import shutil
 import socket
 import tempfile
@@ -18,9 +17,10 @@ from unittest.mock import Mock
 import pytest
 
 from smartgw_hosts.http.chunked import chunk, last_chunk
+from smartgw_hosts.http.early_responses import STALL_SECONDS
 from smartgw_hosts.http.heads import RequestHead, parse_request
 from smartgw_hosts.sidecar import spool, uploads
-from smartgw_hosts.sidecar.app_connection import APP_STALL_SECONDS, BOUNDS, SIDECAR_HEADERS
+from smartgw_hosts.sidecar.app_connection import BOUNDS, SIDECAR_HEADERS
 from smartgw_hosts.sidecar.options import read_app_address
 from smartgw_hosts.sidecar.provider import Provider
 from smartgw_hosts.sidecar.upstream import AppPool
@@ -304,27 +304,17 @@ def test_other_bodies_are_streamed(start: bytes) -> None:
 
 @pytest.mark.parametrize("answer", [b"", b"queued"])
 @pytest.mark.parametrize("half_closes", [False, True])
-def test_an_early_acceptance_ends_after_a_streamed_body(answer: bytes, half_closes: bool) -> None:
-    """A gateway sends no more of a request once its response has ended."""
-    has_answered = threading.Event()
-
+def test_a_streamed_body_follows_an_early_acceptance(answer: bytes, half_closes: bool) -> None:
     def accept(connection, request) -> None:
         connection.reply(answer, "202 Accepted")
         if half_closes:
             connection.socket.shutdown(socket.SHUT_WR)
-        has_answered.set()
         connection.read_body(request)
 
-    with serving(accept) as (app, running, client, _):
+    with serving(accept) as (app, _, client, _):
         client.send(head(len(BODY), "Upload-Offset: 0"))
-        assert has_answered.wait(WAIT_TIMEOUT)
-        wait_until(lambda: running.sidecar.pool.last_answered)
-        running.advance_clock(0)  # returns once the sidecar has processed the answer
-        while select.select([client.socket], [], [], 0)[0]:
-            assert client.receive()
-        assert not client.received.endswith(b"\r\n\r\n" + answer)
-        client.send(BODY)
         assert client.read_response().body == answer
+        client.send(BODY)
         wait_until(lambda: app.requests[0].complete)
         assert app.requests[0].body == BODY
 
@@ -341,7 +331,7 @@ def test_an_app_that_answers_and_never_reads_does_not_keep_the_memory() -> None:
         client.send(head(size), bytes(size))
         assert client.read_response().status == 202
         assert used() > 0
-        wait_until(lambda: running.advance_clock(APP_STALL_SECONDS) or used() == 0)
+        wait_until(lambda: running.advance_clock(STALL_SECONDS) or used() == 0)
         is_over.set()
 
 

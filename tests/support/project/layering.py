@@ -95,7 +95,8 @@ DOES_IO = _patterns("""
     smartgw_hosts.containers: agent docker image_labels pool
     smartgw_hosts.containers.kubernetes: client credentials external_names mirror source
     smartgw_hosts.deploy: app_check checks comparison control reads
-    smartgw_hosts.http: http2_scheduler http2_session reader relay tls tls_client writer
+    smartgw_hosts.http: early_responses http2_scheduler http2_session reader relay tls tls_client
+        writer
     smartgw_hosts.ownership: source
     smartgw_hosts.protocol: rate_limited_log
     smartgw_hosts.sidecar: app_connection checks drain http loopback model_servers provider raw

@@ -178,13 +178,24 @@ def early_app(journal: Journal) -> contextlib.AbstractContextManager[int]:
             self._answer(status)
             if status < 300:
                 with contextlib.suppress(ConnectionError):
-                    received.body += self.rfile.read(int(self.headers["Content-Length"]))
+                    for part in self._body():
+                        received.body += part
             received.ending = "answered"
+
+        def _body(self) -> Iterator[bytes]:
+            if "Content-Length" in self.headers:
+                yield self.rfile.read(int(self.headers["Content-Length"]))
+                return
+            while size := int(self.rfile.readline() or b"0", 16):
+                yield self.rfile.read(size)
+                self.rfile.readline()
+            self.rfile.readline()
 
         def _answer(self, status: int) -> None:
             self.send_response(status)
             self.send_header("Content-Length", "0")
-            self.send_header("Connection", "close")
+            if status >= 300:
+                self.send_header("Connection", "close")
             self.end_headers()
 
         def log_message(self, *_: object) -> None:

@@ -91,13 +91,27 @@ class Site:
         host = Program([*SMARTGW, "host", str(port), *options])
         self._stack.callback(host.communicate)
         self._stack.callback(host.kill)
+        return self._wait_until_served(name, port, host)
+
+    def serve_as_url(self, name: str, port: int) -> App:
+        """Make the server on a port an app's URL upstream, and wait until visitors reach it."""
+        rules = self._folder / f"{name}.toml"
+        rules.write_text(f"""
+            routes = [{{ name = "all", to = "server", preserve_host = true }}]
+            upstreams.server.urls = ["http://127.0.0.1:{port}"]
+        """)
+        self.run("apps", "create", name)
+        self.run("apps", "rules", "set", name, str(rules))
+        return self._wait_until_served(name, port, None)
+
+    def _wait_until_served(self, name: str, port: int, host: Program | None) -> App:
         app = App(
             Address("http", f"{name}.localhost", port, self._root),
             Address("https", f"{name}.{DOMAIN}", self._machine.ports.https, self._root),
         )
 
         def is_served() -> bool:
-            assert host.poll() is None, host.errors
+            assert host is None or host.poll() is None, host.errors
             with contextlib.suppress(httpx.TransportError):
                 return client.get(READY_PATH).content == expected
             return False

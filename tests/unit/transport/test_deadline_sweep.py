@@ -218,7 +218,7 @@ def test_traffic_in_either_direction_keeps_an_exchange_alive() -> None:
     stubs = dict.fromkeys(TimedDownstream.__abstractmethods__, unused)
     timing = SimpleNamespace(loop=clock, timeouts=Timeouts(TimeoutsConfig(response_body_idle=60.0)))
     client = type("Client", (TimedDownstream,), stubs)(unused, unused, timing)
-    exchange = client.exchange = Mock(spec=Exchange, status=200, idle_timeout=0)
+    exchange = client.exchange = Mock(spec=Exchange, status=200, idle_timeout=0, is_answered=False)
     client.await_progress(written=True)
     clock.run(50)
     client.await_body(exchange)
