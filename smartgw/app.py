@@ -15,6 +15,7 @@ from smartgw.features.apps.feature import AppsFeature
 from smartgw.features.apps.moves.feature import MovesFeature
 from smartgw.features.certificates.feature import CertificatesFeature
 from smartgw.features.certificates.probes.feature import ProbesFeature
+from smartgw.features.change_rules import change_rules
 from smartgw.features.changes.api.deletions import Deletions
 from smartgw.features.changes.feature import ChangesFeature
 from smartgw.features.credentials.feature import CredentialsFeature
@@ -152,6 +153,7 @@ def create_features(context: Context) -> Features:
         clusters=clusters,
         hosts=hosts.state,
         challenge=ChallengeFields(hosts.notice_for, tunnels.keys_to_pin),
+        change_rules=change_rules(context, apps, hosts, tenants),
         admission=tenants.admission,
         verify_api_token=credentials.verify_api_token,
         is_tenant_deleted=tenants.is_deleted,

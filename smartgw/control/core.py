@@ -43,6 +43,7 @@ from smartgw.settings.gateway import Settings
 from smartgw.settings.keys import load_cluster_identity, load_gateway_identity
 from smartgw.settings.values import split_host_port
 from smartgw.state.config_state import ConfigState, StateDiff
+from smartgw.state.interface import ChangeRules
 from smartgw.state.quorum import LostQuorum
 from smartgw.state.service import SharedState, reserved_names
 from smartgw.state.settings import SETTINGS_KEY, stored_settings
@@ -65,6 +66,7 @@ class Features:
     clusters: ClusterSource
     hosts: HostSource
     challenge: ChallengeFields
+    change_rules: ChangeRules
     admission: Admission
     verify_api_token: Callable[[str], Caller | CredentialRefusal]
     is_tenant_deleted: Callable[[str], bool]
@@ -154,6 +156,8 @@ class Core(Context):
 
     def _create_dependent_services(self, settings: Settings, features: Features) -> None:
         """Create the services that are built from what the features provide."""
+        if self.store is not None:
+            self.store.rules = features.change_rules
         self.apps = features.apps
         self.clusters = features.clusters
         self.hosts = features.hosts

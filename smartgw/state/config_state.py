@@ -658,8 +658,8 @@ class LinkedKind[T](Kind[T]):
         index: Called with a draft, a key, and the old and new entries. Updates the feature's
             indexes and marks anything else that the change affects. The two entries are identical
             if the record only gained or lost a contested name.
-        implied: Returns additional records that a change of any kind must write. They skip the
-            checks, because the author may not have permission to write them.
+        implied: Given a change of any kind and its `Intent`, returns the records that it must also
+            write. They skip the checks, because the author may not be allowed to write them.
         effects: Given the states before and after a change and a changed key, yields what the
             change destroys or exposes. The API returns these as warnings.
         keep_closed: Given the key of a record that goes back to an earlier version, yields what
@@ -673,7 +673,7 @@ class LinkedKind[T](Kind[T]):
 
     references: Callable[[ConfigState, T], Iterable[str]] = lambda *_: ()
     index: Callable[[Draft, str, Entry | None, Entry | None], None] | None = None
-    implied: Callable[[ConfigState, StateChange], StateChange] | None = None
+    implied: Callable[[ConfigState, StateChange, Any], StateChange] | None = None
     effects: Callable[[ConfigState, ConfigState, str], Iterable[Effect]] | None = None
     keep_closed: Callable[[GoingBack, str], Iterable[Kept]] | None = None
     staging: Staging | None = None

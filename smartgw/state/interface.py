@@ -3,33 +3,25 @@
 `store.py` implements it.
 """
 
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager
-from contextvars import ContextVar
-from dataclasses import dataclass, field
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from dataclasses import KW_ONLY, dataclass, field
 from typing import Final, Protocol
 
 from smartgw.base.hostnames import is_wildcard, split_hostname_key
 from smartgw.base.permissions import UNRESTRICTED, Permissions
-from smartgw.state.config_state import ConfigState, StateChange, Stored
+from smartgw.state.config_state import ConfigState, StateChange, Stored, digest_part_of
 from smartgw.state.effects import Effect
-from smartgw.state.kinds import Record, kind_at
+from smartgw.state.kinds import Record, encode, key_of, kind_at
 from smartgw.state.review import Review, is_visible
 
 MAX_CHANGE: Final = 1_000
 """The maximum number of records that NATS can store in one atomic batch."""
 
 ChangePlan = Callable[[ConfigState], StateChange]
-ChangeCheck = Callable[[ConfigState, StateChange], None]
-"""Validates a change against the current state. Raises ChangeRefused to reject it."""
-PreparationStep = Callable[[], Awaitable[None]]
+type ChangeHook[T] = Callable[[ConfigState, StateChange, Intent], T]
+"""A step in deciding on a change, which is given the state before it."""
+type PreparationStep = Callable[[], Awaitable[None]]
 """Computes in a thread what the checks and the review of a change will need, and caches it."""
-Preparation = Callable[[ConfigState, StateChange], PreparationStep | None]
-"""Returns the step that a change needs, if any. It runs outside the store's locks and timeout."""
-Prerequisite = Callable[[ConfigState, StateChange], StateChange]
-"""Given the state and a change, returns extra records that must be stored no later than
-the change.
-"""
 RecordVersions = Mapping[str, tuple[Record | None, Record | None]]
 """The records of a change before and after it, by key."""
 
@@ -62,11 +54,8 @@ class Authorship:
         unchanged_generations: The generations of records that already had the requested value.
         tenants: The tenants whose records the call wrote. None stands for the platform.
         owners: Like `tenants`, but without bookkeeping records such as those of a rollout.
-        ended: Whether the call has finished. Later writes by its tasks have no author.
         permissions: The permissions of the call's token, which are not stored in the bucket.
         tokens: The IDs of the call's API token and its creators. Empty for another credential.
-        assigns_managers: Whether the call sets the manager of the records that it creates.
-            Otherwise they are unmanaged.
         dry_run: Whether the call stores nothing.
         review: Collects the effects of the call's changes.
         records: The records that the call has changed since its last entry in the history.
@@ -80,11 +69,9 @@ class Authorship:
     note: str = ""
     generation: int = 0
     unchanged_generations: frozenset[int] = frozenset()
-    ended: bool = False
     tenants: set[str | None] = field(default_factory=set)
     permissions: Permissions = UNRESTRICTED
     tokens: tuple[str, ...] = ()
-    assigns_managers: bool = False
     dry_run: bool = False
     owners: ChangeOwners = field(default_factory=ChangeOwners)
     review: Review = field(default_factory=Review)
@@ -93,63 +80,110 @@ class Authorship:
     rollout: str = ""
 
 
-AUTHORSHIP: Final[ContextVar[Authorship | None]] = ContextVar("authorship", default=None)
+@dataclass(frozen=True, slots=True)
+class Intent:
+    """Who makes a change, and why. An API operation passes on `ApiRequest.intent`.
 
-
-def authorship() -> Authorship | None:
-    """Return the API call that is being handled, or None in a background task."""
-    current = AUTHORSHIP.get()
-    return None if current is None or current.ended else current
-
-
-@contextmanager
-def without_authorship() -> Iterator[None]:
-    """Don't attribute writes in this block, or in tasks that it starts, to the current call."""
-    token = AUTHORSHIP.set(None)
-    try:
-        yield
-    finally:
-        AUTHORSHIP.reset(token)
-
-
-def note_unchanged(state: ConfigState, keys: Iterable[str]) -> None:
-    """Record on the current API call that these records already have the requested value.
-
-    A gateway may still have rejected the changes that wrote them.
+    Attributes:
+        author: The API call, or None if the gateway acts by itself.
+        assigns_managers: Whether the caller sets the manager of the records that it creates.
+            Otherwise they are unmanaged.
+        moves_apps: Whether the change may alter the placement of existing apps.
+        leaves_markers: False lets hosts register the apps that the change deletes again.
+        keeps_access: Given the key of an app or a grant, returns whether it is exempt from the
+            revocations that follow when an app is created again or changes its tenant.
+        undone_at: For a rollback, the Unix time of the change that it undoes.
+        rollout: The ID of the rollout that makes the change, or "" for one that is being created.
     """
-    if (call := authorship()) is not None:
-        entries = filter(None, map(state.stored, keys))
-        call.unchanged_generations |= {
-            stored.revision + state.generation_offset for stored in entries
-        }
+
+    author: Authorship | None
+    _: KW_ONLY
+    assigns_managers: bool = False
+    moves_apps: bool = False
+    leaves_markers: bool = True
+    keeps_access: Callable[[str], bool] = lambda _: False
+    undone_at: float = 0.0
+    rollout: str | None = None
+
+    @property
+    def permissions(self) -> Permissions:
+        """The author's permissions. The gateway itself has all."""
+        return UNRESTRICTED if self.author is None else self.author.permissions
+
+    def note_unchanged(self, state: ConfigState, keys: Iterable[str]) -> None:
+        """Tell the author that these records already have the requested value.
+
+        A gateway may still have rejected the changes that wrote them.
+        """
+        if self.author is not None:
+            entries = filter(None, map(state.stored, keys))
+            self.author.unchanged_generations |= {
+                stored.revision + state.generation_offset for stored in entries
+            }
+
+    def warn(self, state: ConfigState, effect: Effect) -> None:
+        """Give the author a warning that does not follow from a changed record."""
+        if self.author is not None and is_visible(effect, self.permissions, state):
+            self.author.review.by_cause.setdefault("", []).append(effect)
+
+    def review(self, state: ConfigState, change: StateChange) -> None:
+        """Tell the author the effects of a change that is about to be stored.
+
+        Raises:
+            DryRunComplete: The author only asked for the effects.
+            ChangeRefused: An effect needs a confirmation that the author has not given.
+        """
+        if (author := self.author) is None:
+            return
+        review = author.review
+        change = state.effective_change(change)
+        author.records.update((key, (state.record(key), new)) for key, new in change.items())
+        review.add(author.permissions, state, change)
+        if review.stops:
+            raise DryRunComplete
+        if review.forced or author.dry_run:
+            return
+        if unconfirmed := [effect for effect in review.effects if effect.needs_force]:
+            message = f"nothing was stored; set force to confirm that {unconfirmed[0].message}"
+            raise ChangeRefused("needs_force", message, {"warnings": review.warnings()})
 
 
-def warn(state: ConfigState, effect: Effect) -> None:
-    """Add a warning that does not follow from a changed record to the current API call."""
-    if (call := authorship()) is not None and is_visible(effect, call.permissions, state):
-        call.review.by_cause.setdefault("", []).append(effect)
+BY_GATEWAY: Final = Intent(None)
+"""A change that the gateway makes by itself. No token's limits apply to it."""
 
 
-def review_change(state: ConfigState, change: StateChange) -> None:
-    """Record on the current API call the effects of a change that is about to be stored.
+def for_any_intent[T](hook: Callable[[ConfigState, StateChange], T]) -> ChangeHook[T]:
+    """Adapt a step that does not depend on who makes a change, or why."""
+    return lambda state, change, _: hook(state, change)
 
-    Raises:
-        DryRunComplete: The caller only asked for the effects.
-        ChangeRefused: An effect needs a confirmation that the caller has not given.
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ChangeRules:
+    """The steps that every change goes through, in order.
+
+    Attributes:
+        preparations: Each returns the slow step that a change needs, if any. The store runs those
+            outside its locks and its timeout.
+        prerequisites: Each returns records that must be stored no later than the change. They are
+            checked as part of it.
+        checks: Each raises ChangeRefused or NameTaken, or tells the author what it has found.
     """
-    if (call := authorship()) is None:
-        return
-    review = call.review
-    change = state.effective_change(change)
-    call.records.update((key, (state.record(key), record)) for key, record in change.items())
-    review.add(call.permissions, state, change)
-    if review.stops:
-        raise DryRunComplete
-    if review.forced or call.dry_run:
-        return
-    if unconfirmed := [effect for effect in review.effects if effect.needs_force]:
-        message = f"nothing was stored; set force to confirm that {unconfirmed[0].message}"
-        raise ChangeRefused("needs_force", message, {"warnings": review.warnings()})
+
+    preparations: Sequence[ChangeHook[PreparationStep | None]] = ()
+    prerequisites: Sequence[ChangeHook[StateChange]] = ()
+    checks: Sequence[ChangeHook[None]] = ()
+
+    def prerequisites_of(
+        self, state: ConfigState, change: StateChange, intent: Intent
+    ) -> StateChange:
+        """Return the prerequisites of a change that are not stored yet."""
+        found = (hook(state, change, intent) for hook in self.prerequisites)
+        return state.effective_change({key: each[key] for each in found for key in each})
+
+    def check(self, state: ConfigState, change: StateChange, intent: Intent) -> None:
+        """Run all checks. `change` must hold only records that differ from `state`."""
+        for check in self.checks if change else ():
+            check(state, change, intent)
 
 
 class DryRunComplete(Exception):
@@ -163,6 +197,15 @@ class Committed:
     generation: int
     before: ConfigState
     change: StateChange
+
+    def entry_of(self, record: Record, latest: ConfigState, now: float) -> Stored:
+        """Return the entry of the change's last record, which `latest` need not have."""
+        key, revision = key_of(record), self.generation - self.before.generation_offset
+        stored = (latest if self.change else self.before).stored(key)
+        if stored is not None and (stored.revision == revision or not self.change):
+            return stored
+        # The record has already been overwritten, or has not been received yet.
+        return Stored(record, revision, now, digest_part_of(key, revision, encode(record)))
 
 
 @dataclass(frozen=True, slots=True)
@@ -263,10 +306,10 @@ class NameTaken(Exception):
 class StateStore(Protocol):
     """Access to the shared state. Reads come from memory, and writes go to the bucket.
 
-    Every write, deletion and commit must pass `checks`, so any of them may raise ChangeRefused.
+    Every write, deletion and commit must pass `rules`, so any of them may raise ChangeRefused.
     """
 
-    checks: list[ChangeCheck]
+    rules: ChangeRules
 
     @property
     def state(self) -> ConfigState:
@@ -279,7 +322,7 @@ class StateStore(Protocol):
     async def sync(self) -> None:
         """Wait until the local state includes all earlier writes. Raises StateUnavailable."""
 
-    async def write(self, record: Record, expect: int | None = None) -> Stored:
+    async def write(self, record: Record, expect: int | None = None, *, intent: Intent) -> Stored:
         """Store a record, and return it once this gateway has applied it.
 
         Other gateways apply it within 2 s.
@@ -287,6 +330,7 @@ class StateStore(Protocol):
         Args:
             record: The record to store.
             expect: The required current revision: 0 for a new record, or None for any.
+            intent: Who makes the change, and why.
 
         Raises:
             Conflict: The revision does not match, or a newer gateway version wrote the record.
@@ -294,13 +338,13 @@ class StateStore(Protocol):
             StateUnavailable: The record was not stored, or the outcome is unknown.
         """
 
-    async def delete(self, key: str, expect: int | None = None) -> Stored | None:
+    async def delete(self, key: str, expect: int | None = None, *, intent: Intent) -> Stored | None:
         """Delete a record and return it, or None if there was no readable record.
 
         `expect` works as in `write`. Raises Conflict or StateUnavailable.
         """
 
-    async def commit(self, plan: ChangePlan, *, dry_run: bool = False) -> Committed:
+    async def commit(self, plan: ChangePlan, intent: Intent, *, dry_run: bool = False) -> Committed:
         """Store up to `MAX_CHANGE` records atomically, and return once they are applied locally.
 
         `plan` computes the change from the current state or raises an error, and is called again

@@ -462,13 +462,19 @@ def put_headers(
     return f"NATS/1.0\r\n{lines}\r\n".encode()
 
 
-def delete_headers(bucket: Bucket, *header_groups: Mapping[str, str], key_revision: int) -> bytes:
-    """Return the headers for a deletion whose marker eventually expires.
+def retention_headers(bucket: Bucket, history: str, *, is_deletion: bool) -> Mapping[str, str]:
+    """Return the headers that discard the versions of a record that `Kind.history` does not keep.
 
-    The deletion also purges earlier versions, which would otherwise reappear when the marker
-    expires.
+    A deletion whose marker expires also purges earlier versions, which would otherwise reappear.
     """
-    expiring = {"Nats-TTL": f"{DELETE_MARKER_TTL}s", **ROLLUP} if bucket.expires_deletions else {}
+    if is_deletion and history != "kept" and bucket.expires_deletions:
+        return {"Nats-TTL": f"{DELETE_MARKER_TTL}s", **ROLLUP}
+    return ROLLUP if history == "none" else {}
+
+
+def delete_headers(bucket: Bucket, *header_groups: Mapping[str, str], key_revision: int) -> bytes:
+    """Return the headers for a deletion whose marker eventually expires."""
+    expiring = retention_headers(bucket, "until_deleted", is_deletion=True)
     return put_headers(DELETION, expiring, *header_groups, key_revision=key_revision)
 
 

@@ -2,15 +2,16 @@
 
 Claiming a name is a compare-and-swap on the bucket's last revision, so two gateways can never
 assign the same name and no separate claim record is needed. A change to several records is written
-as one atomic batch.
+as one atomic batch. Every change takes the same path, `_store`, which asks `decision.decide`.
 """
 
 import asyncio
 import heapq
 import time
 from collections import deque
-from collections.abc import Awaitable, Callable, Container, Iterator
-from itertools import chain, islice
+from collections.abc import Callable, Iterator
+from contextlib import AsyncExitStack
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 from weakref import WeakValueDictionary
@@ -19,35 +20,32 @@ from smartgw.base.reserved_names import Reserved
 from smartgw.state import jetstream
 from smartgw.state.config_state import (
     ConfigState,
-    Skipped,
     StateChange,
     Stored,
-    digest_part_of,
     is_newer,
-    linked_kinds,
-    record_of,
+)
+from smartgw.state.decision import (
+    Decision,
+    decide,
+    depends_on_others,
+    implied_records,
 )
 from smartgw.state.interface import (
     MAX_CHANGE,
-    ChangeCheck,
     ChangePlan,
     ChangeRefused,
+    ChangeRules,
     Committed,
     Conflict,
+    Intent,
     NameTaken,
-    NewerRecord,
     PastWrite,
-    Preparation,
     PreparationStep,
-    Prerequisite,
     StateUnavailable,
-    authorship,
-    review_change,
-    without_authorship,
 )
 from smartgw.state.jetstream import JetStreamError
 from smartgw.state.keyvalue import NatsRequester, ResponseLost
-from smartgw.state.kinds import Record, claims_of, describe_key, encode, key_of, kind_at
+from smartgw.state.kinds import Record, describe_key, key_of, kind_at
 from smartgw.state.problems import (
     CHANGE_NOT_APPLIED,
     CHANGES_BLOCKED,
@@ -79,8 +77,28 @@ _REPORTED_DROPS: Final = 3
 _DROP_REPORT_SECONDS: Final = 60.0
 
 
+@dataclass(frozen=True, slots=True)
+class _Request:
+    """A change to store.
+
+    Attributes:
+        key: The key of a write or a deletion, or "" for a commit. A change with a key reads no
+            other record, needs no atomic batch, and runs concurrently with those of other keys.
+        is_optimistic: Whether to decide without first asking NATS for the latest revision. A
+            conflict or a refusal then starts a second attempt that does ask.
+        is_prepared: Whether `ChangeRules.preparations` have run.
+    """
+
+    plan: ChangePlan
+    intent: Intent
+    key: str = ""
+    dry_run: bool = False
+    is_optimistic: bool = False
+    is_prepared: bool = False
+
+
 class _Unprepared(Exception):
-    """A commit has to release its locks and run these steps first."""
+    """A change has to release its locks and run these steps first."""
 
     def __init__(self, steps: list[PreparationStep]) -> None:
         super().__init__()
@@ -115,9 +133,7 @@ class JetStreamStore:
         hints_file: Path | None = None,
     ) -> None:
         self.reserved = reserved
-        self.checks: list[ChangeCheck] = []
-        self.preparations: list[Preparation] = []
-        self.prerequisites: list[Prerequisite] = []
+        self.rules = ChangeRules()
         self._name = bucket
         self._replicas = replicas
         self.requests = NatsRequester(nats, f"{inbox}.r")
@@ -375,60 +391,51 @@ class JetStreamStore:
             raise StateUnavailable("the bucket has no leader with a quorum")
         await self.sync()
 
-    async def write(self, record: Record, expect: int | None = None) -> Stored:
-        for step in self._preparation_steps({key_of(record): record}):
-            await step()
-        return await self._run_change(
-            key_of(record), lambda progress: self._write(record, expect, progress)
-        )
+    async def write(self, record: Record, expect: int | None = None, *, intent: Intent) -> Stored:
+        key = key_of(record)
+        request = _Request(_single(key, record, expect), intent, key, is_optimistic=True)
+        return (await self._change(request)).entry_of(record, self.state, time.time())
 
-    async def delete(self, key: str, expect: int | None = None) -> Stored | None:
-        for step in self._preparation_steps({key: None}):
-            await step()
-        return await self._run_change(key, lambda progress: self._delete(key, expect, progress))
+    async def delete(self, key: str, expect: int | None = None, *, intent: Intent) -> Stored | None:
+        committed = await self._change(_Request(_single(key, None, expect), intent, key))
+        return committed.before.stored(key)
 
-    async def commit(self, plan: ChangePlan, *, dry_run: bool = False) -> Committed:
-        try:
-            return await self._run_change(
-                "", lambda progress: self._commit(plan, progress, dry_run, is_prepared=False)
-            )
-        except _Unprepared as unprepared:
-            steps = unprepared.steps
-        for step in steps:
-            await step()
-        return await self._run_change("", lambda progress: self._commit(plan, progress, dry_run))
+    async def commit(self, plan: ChangePlan, intent: Intent, *, dry_run: bool = False) -> Committed:
+        return await self._change(_Request(plan, intent, dry_run=dry_run))
 
-    async def rehearse(self, plan: ChangePlan) -> Committed:
-        """Check a change against the local state, without taking locks or contacting NATS.
-
-        Raises the same errors as `commit`.
-        """
+    async def rehearse(self, plan: ChangePlan, intent: Intent) -> Committed:
+        """Like a dry run of `commit`, but on the local state, without locks or NATS."""
         state = self.state
         change = state.effective_change(plan(state))
-        for step in self._preparation_steps(change):
+        for step in self._preparation_steps(state, change, intent):
             await step()
-        self._check_batch(state, change)
-        review_change(state, {**change, **_implied(state, change)})
-        return Committed(state.generation, state, change)
+        decision = decide(state, change, intent, self.rules, self.reserved)
+        return Committed(state.generation, state, decision.change)
 
     async def past_write(self, revision: int, key: str | None = None) -> PastWrite | None:
         return await self._writer.past_write(revision, key)
 
-    async def _run_change[T](self, key: str, change: Callable[[WriteProgress], Awaitable[T]]) -> T:
+    async def _change(self, request: _Request) -> Committed:
+        try:
+            return await self._in_turn(request)
+        except _Unprepared as unprepared:
+            steps = unprepared.steps
+        for step in steps:
+            await step()
+        return await self._in_turn(replace(request, is_prepared=True))
+
+    async def _in_turn(self, request: _Request) -> Committed:
+        """Store a change when its turn has come, and report any failure of NATS as unavailable."""
         progress = WriteProgress()
         # Serialize writes to a key, because concurrent writers would keep forcing each other to
         # retry.
-        key_lock = self._key_locks.setdefault(key, asyncio.Lock())
-        call = authorship()
+        key_lock = self._key_locks.setdefault(request.key, asyncio.Lock())
         try:
             async with asyncio.timeout(CHANGE_TIMEOUT):
                 await self._wait_for_bucket()
-                async with (
-                    self._tenants.admit(None if call is None else call.permissions.tenants),
-                    key_lock,
-                ):
+                async with self._tenants.admit(request.intent.permissions.tenants), key_lock:
                     await self._writer.wait_for_pause()
-                    stored = await self._across_restart(change, progress)
+                    committed = await self._across_restart(request, progress)
         except Conflict, NameTaken:
             self._counters["conflicts"] += 1
             raise
@@ -458,252 +465,139 @@ class JetStreamStore:
             raise StateUnavailable(reason, sent=progress.sent) from None
         self._write_error = ""
         self._is_storage_suspect = False
-        return stored
+        return committed
 
-    async def _across_restart[T](
-        self, change: Callable[[WriteProgress], Awaitable[T]], progress: WriteProgress
-    ) -> T:
-        """Run a change, and repeat it if a restart of NATS interrupts it before it is sent."""
+    async def _across_restart(self, request: _Request, progress: WriteProgress) -> Committed:
+        """Store a change, and repeat it if a restart of NATS interrupts it before it is sent."""
         try:
-            return await change(progress)
+            return await self._store(request, progress)
         except StateUnavailable, WatchInterrupted, NatsUnavailable:
             if progress.sent or not self._writer.may_be_restarting:
                 raise
         await self._writer.wait_for_restart()
-        return await change(progress)
+        return await self._store(request, progress)
 
-    async def _write(self, record: Record, expect: int | None, progress: WriteProgress) -> Stored:
-        key, value = key_of(record), encode(record)
-        deleted = 0
-        holds_claim_lock = synced = prepared = False
-        try:
-            while True:
-                try:
-                    existing = self._existing_entry(key, expect)
-                    exclusive = (
-                        self._claims_new_names(record, existing)
-                        or _is_guarded_tenant_write(key, record)
-                        or _is_credential_by_token(key)
-                    )
-                    self._check(self._view.current() or self.state, {key: record})
-                except Conflict, NameTaken, ChangeRefused:
-                    if synced:
-                        raise
-                    # Sync and retry, because another gateway may have already removed the cause.
-                    synced = await self._writer.sync()
-                    continue
-                if isinstance(existing, Stored) and existing.record == record:
-                    if synced:
-                        return existing
-                    # Sync before skipping the write, because another gateway may have changed the
-                    # record.
-                    synced = await self._writer.sync()
-                    continue
-                self._review({key: record})
-                if not prepared and self._prerequisites(
-                    self._view.current() or self.state, {key: record}
-                ):
-                    prepared = True
-                    await self._commit(
-                        lambda now: self._prerequisites(now, {key: record}),
-                        WriteProgress(),
-                        dry_run=False,
-                    )
-                    continue
-                if await self._write_implied({key: record}):
-                    continue
-                if exclusive and not holds_claim_lock:
-                    await self._claim_lock.acquire()
-                    holds_claim_lock = True
-                    continue  # the state may have changed while waiting for the lock
-                base = deleted if existing is None else existing.revision
-                history = _history_headers(key, existing)
-                # If the bucket is unchanged since our check, no other writer has claimed the names.
-                headers = (
-                    jetstream.put_headers(history, bucket_revision=self._follower.seen)
-                    if exclusive
-                    else jetstream.put_headers(history, key_revision=base)
-                )
-                try:
-                    revision = await self._writer.send(key, value, headers, {key: record}, progress)
-                except JetStreamError as rejection:
-                    # If the key does not exist, its last write was a deletion.
-                    deleted = await self._writer.catch_up(rejection) or deleted
-                else:
-                    self._record_generation(key, revision)
-                    existing = self._view.entry_at(key)
-                    if isinstance(existing, Stored) and existing.revision == revision:
-                        return existing
-                    # The record has already been overwritten, or has not been received yet.
-                    digest_part = digest_part_of(key, revision, value)
-                    return Stored(record, revision, time.time(), digest_part)
-        finally:
-            if holds_claim_lock:
-                self._claim_lock.release()
-
-    async def _delete(self, key: str, expect: int | None, progress: WriteProgress) -> Stored | None:
-        await self._writer.sync()
-        while True:
-            existing = self._existing_entry(key, expect)
-            bucket = self._follower.bucket
-            if existing is None or bucket is None:
-                return None
-            self._check(self._view.current() or self.state, {key: None})
-            self._review({key: None})
-            if await self._write_implied({key: None}):
-                continue
-            history = _history_headers(key, existing)
-            if _is_guarded_tenant_write(key, None):
-                seen = self._follower.seen
-                headers = jetstream.put_headers(jetstream.DELETION, history, bucket_revision=seen)
-            elif kind_at(key).history == "kept":
-                headers = jetstream.put_headers(
-                    jetstream.DELETION, history, key_revision=existing.revision
-                )
-            else:
-                headers = jetstream.delete_headers(bucket, history, key_revision=existing.revision)
-            try:
-                self._record_generation(
-                    key,
-                    await self._writer.send(
-                        key, value=b"", headers=headers, change={key: None}, progress=progress
-                    ),
-                )
-            except JetStreamError as rejection:
-                await self._writer.catch_up(rejection)
-            else:
-                return existing if isinstance(existing, Stored) else None
-
-    async def _commit(
-        self, plan: ChangePlan, progress: WriteProgress, dry_run: bool, *, is_prepared: bool = True
-    ) -> Committed:
+    async def _store(self, request: _Request, progress: WriteProgress) -> Committed:
+        """Decide on a change and send it, until no concurrent write gets in between."""
+        must_sync, has_claim_lock = not request.is_optimistic, False
         conflicts = own_pause = 0
-        while True:
-            await self._writer.sync()
-            self._require_synced()
-            state, seen = self._view.current(), self._follower.seen
-            if state is None:
-                await asyncio.sleep(CONFLICT_RETRY_DELAY)
-                continue
-            started = time.monotonic()
-            change = state.effective_change(plan(state))
-            change = {**self._prerequisites(state, change), **change}
-            if not is_prepared and len(change) <= MAX_CHANGE:
-                is_prepared = True
-                if steps := self._preparation_steps(change):
-                    raise _Unprepared(steps)
-            exclusive = self._check_batch(state, change)
-            # Add implied records after the checks, because the author may not have permission to
-            # write them.
-            if implied := _implied(state, change):
-                for key in implied:
-                    self._existing_entry(key, None)  # refuses to replace a newer record
-                if len({*implied, *change}) > MAX_CHANGE and not dry_run:
-                    # As for a single write, they may be stored ahead of the change, but only once
-                    # it is known to be neither a preview nor unconfirmed.
-                    review_change(state, {**change, **implied})
-                    ahead = {
-                        key: implied[key]
-                        for key in islice(implied.keys() - change.keys(), MAX_CHANGE)
-                    }
-                    await self._writer.allow_batches()
-                    try:
-                        with without_authorship():
-                            await self._writer.send_batch(state, ahead, seen, WriteProgress())
-                    except JetStreamError as rejection:
-                        await self._writer.catch_up(rejection)
+        async with AsyncExitStack() as locks:
+            while True:
+                state, seen = await self._latest(must_sync=must_sync)
+                try:
+                    decision = self._decide(state, request, progress)
+                except Conflict, NameTaken, ChangeRefused:
+                    if must_sync:
+                        raise
+                    decision = None
+                if decision is None or not (decision.change or must_sync):
+                    must_sync = True  # another gateway may have just changed the outcome
                     continue
-                # They go first, because the history names a change after its last record.
-                change = {**dict.fromkeys(implied), **change, **implied}
-                exclusive = True
-            review_change(state, change)
-            progress.checking_seconds += time.monotonic() - started
-            if dry_run or not change:
-                return Committed(state.generation, state, change)
-            if len(change) > 1:
-                await self._writer.allow_batches()
-            try:
-                revision = await self._writer.send_batch(
-                    state, change, seen if exclusive else None, progress
-                )
-            except JetStreamError as rejection:
-                await self._writer.catch_up(rejection)
+                if request.dry_run or not decision.change:
+                    return Committed(state.generation, state, decision.change)
+                if await self._store_ahead(state, request, decision):
+                    continue
+                if request.key and decision.is_exclusive and not has_claim_lock:
+                    # Of concurrent writes that need an unchanged bucket, only one would succeed.
+                    await locks.enter_async_context(self._claim_lock)
+                    has_claim_lock = True
+                    if self._view.current() is not state:
+                        continue
+                try:
+                    return await self._send(state, seen, request, decision, progress)
+                except JetStreamError as rejection:
+                    revision = await self._writer.catch_up(rejection)
+                if request.key and not decision.is_exclusive:
+                    progress.deleted_at = revision or progress.deleted_at
                 conflicts += 1
-                if conflicts % _CONFLICTS_BEFORE_PAUSE == 0 and len(change) > 1:
+                if conflicts % _CONFLICTS_BEFORE_PAUSE == 0 and len(decision.change) > 1:
                     own_pause = await self._writer.request_pause()
                 await self._writer.wait_for_pause(own_pause)
-            else:
-                self._record_generation("", revision)
-                return Committed(revision + state.generation_offset, state, change)
 
-    def _preparation_steps(self, change: StateChange) -> list[PreparationStep]:
-        state = self._view.current() or self.state
-        return [step for each in self.preparations if (step := each(state, change)) is not None]
+    async def _latest(self, *, must_sync: bool) -> tuple[ConfigState, int]:
+        """Return the state with all received writes, and the bucket's revision at that state."""
+        while True:
+            if must_sync:
+                await self._writer.sync()
+            self._require_synced()
+            if (state := self._view.current()) is not None:
+                return state, self._follower.seen
+            await asyncio.sleep(CONFLICT_RETRY_DELAY)
 
-    def _review(self, change: StateChange) -> None:
-        """Review a single write together with the records that it implies."""
-        if authorship() is not None:
-            state = self._view.current() or self.state
-            review_change(state, {**change, **_implied(state, change)})
+    def _decide(self, state: ConfigState, request: _Request, progress: WriteProgress) -> Decision:
+        started, intent = time.monotonic(), request.intent
+        change = state.effective_change(request.plan(state))
+        if request.key and not change:
+            return Decision()  # a dry run goes on to its next write
+        if not request.is_prepared and (steps := self._preparation_steps(state, change, intent)):
+            raise _Unprepared(steps)
+        decision = decide(state, change, intent, self.rules, self.reserved)
+        progress.checking_seconds += time.monotonic() - started
+        return decision
 
-    async def _write_implied(self, change: StateChange) -> bool:
-        """Write some of the records implied by a change. Return False if there are none."""
+    def _preparation_steps(
+        self, state: ConfigState, change: StateChange, intent: Intent
+    ) -> list[PreparationStep]:
+        hooks = self.rules.preparations if len(change) <= MAX_CHANGE else ()
+        return [step for hook in hooks if (step := hook(state, change, intent)) is not None]
 
-        def plan(state: ConfigState) -> StateChange:
-            implied = _implied(state, change)
-            count = MAX_CHANGE if len(implied) > _MAX_SINGLE_WRITES else 1
-            return dict(islice(implied.items(), count))
+    async def _store_ahead(self, state: ConfigState, request: _Request, decision: Decision) -> bool:
+        """Store some of what an accepted change needs but has no room for, as a change of its own.
 
-        if not plan(self._view.current() or self.state):
+        Returns False if there is nothing of the kind.
+        """
+        if len(decision.change) <= (1 if request.key else MAX_CHANGE):
             return False
-        with without_authorship():
-            await self._commit(plan, WriteProgress(), dry_run=False)
+        intent = request.intent
+        change = decision.requested
+
+        def prerequisites(latest: ConfigState) -> StateChange:
+            return self.rules.prerequisites_of(latest, change, intent)
+
+        def implied(latest: ConfigState) -> StateChange:
+            records = latest.effective_change(implied_records(latest, change, intent))
+            # Deletions go last, because another implied record may be derived from a deleted one.
+            keys = sorted(
+                (key for key in records if key not in change), key=lambda key: records[key] is None
+            )
+            count = MAX_CHANGE if len(keys) > _MAX_SINGLE_WRITES else 1
+            return {key: records[key] for key in keys[:count]}
+
+        if request.key and decision.prerequisites:
+            ahead = _Request(prerequisites, intent, is_prepared=True)
+        elif implied(state):
+            ahead = _Request(implied, replace(intent, author=None), is_prepared=True)
+        else:
+            return False
+        await self._store(ahead, WriteProgress())
         return True
 
-    def _prerequisites(self, state: ConfigState, change: StateChange) -> StateChange:
-        return dict(chain.from_iterable(plan(state, change).items() for plan in self.prerequisites))
-
-    def _check_batch(self, state: ConfigState, change: StateChange) -> bool:
-        """Validate a change, and return whether it requires the entire bucket to be unchanged.
-
-        This is the case if it adds or deletes a record, claims a name, or is made by a tenant.
-        """
-        if len(change) > MAX_CHANGE:
-            raise ChangeRefused(
-                "too_many_records",
-                f"the change needs {len(change):,} records, but the limit is {MAX_CHANGE:,}; "
-                "split it into smaller changes",
-            )
-        exclusive = any(_is_guarded_tenant_write(key, record) for key, record in change.items())
-        # Parts are replaced only when no record lists them, and they may depend on each other.
-        exclusive |= any(kind_at(key).is_part for key in change)
-        claimed: dict[str, str] = {}
-        for key, record in change.items():
-            existing = self._existing_entry(key, None)
-            exclusive |= (
-                record is None
-                or self._claims_new_names(record, existing, change)
-                or existing is None
-                or (
-                    isinstance(existing, Stored)
-                    and kind_at(key).is_exclusive(existing.record, record)
-                )
-            )
-            for name in claims_of(record):
-                if claimed.setdefault(name, key) != key:
-                    raise NameTaken.claimed_by(name, claimed[name])
-        self._check(state, change)
-        return exclusive
-
-    def _check(self, state: ConfigState, change: StateChange) -> None:
-        if differing := state.effective_change(change):
-            for check in self.checks:
-                check(state, differing)
-
-    def _record_generation(self, key: str, revision: int) -> None:
-        """Record a write's generation on the current API call."""
-        if (call := authorship()) is not None and not kind_at(key).is_part:
-            call.generation = revision + self.state.generation_offset
+    async def _send(
+        self,
+        state: ConfigState,
+        seen: int,
+        request: _Request,
+        decision: Decision,
+        progress: WriteProgress,
+    ) -> Committed:
+        """Send an accepted change. Raises JetStreamError if it conflicts with another."""
+        change, is_commit = decision.change, not request.key
+        is_exclusive = decision.is_exclusive or (
+            is_commit and (bool(decision.implied) or depends_on_others(state, change))
+        )
+        author = None if kind_at(request.key).is_part else request.intent.author
+        revision = await self._writer.send_batch(
+            state,
+            change,
+            author,
+            progress,
+            seen=seen if is_exclusive else None,
+            trims_history=not is_commit,  # a rollback of a commit needs all of its records
+        )
+        generation = revision + state.generation_offset
+        if author is not None:
+            author.generation = generation
+        return Committed(generation, state, change)
 
     def _require_synced(self) -> None:
         """Raise StateUnavailable unless the local records are up to date."""
@@ -712,73 +606,15 @@ class JetStreamStore:
         if self._view.replaced:
             raise StateUnavailable("the bucket is being reloaded")
 
-    def _existing_entry(self, key: str, expect: int | None) -> Stored | Skipped | None:
-        """Return the entry that a write would replace. Raises Conflict or StateUnavailable."""
-        self._require_synced()
-        existing = self._view.entry_at(key)
+
+def _single(key: str, record: Record | None, expect: int | None) -> ChangePlan:
+    """Return the plan that writes or deletes one record. See `StateStore.write` for `expect`."""
+
+    def plan(state: ConfigState) -> StateChange:
+        existing = state.records.get(key)
         revision = 0 if existing is None else existing.revision
-        if is_newer(existing):
-            raise NewerRecord(revision)
-        if expect is not None and expect != revision:
+        if expect not in (None, revision) and not is_newer(existing):  # `decide` reports that
             raise Conflict(revision)
-        return existing
+        return {key: record}
 
-    def _claims_new_names(
-        self, record: Record, existing: Stored | Skipped | None, replaced: Container[str] = ()
-    ) -> bool:
-        """Return whether a record claims new names. Raises NameTaken or StateUnavailable.
-
-        Names held by the records whose keys are in `replaced` count as free.
-        """
-        claims = claims_of(record)
-        if not claims:
-            return False
-        old_claims = claims_of(record_of(existing))
-        key = key_of(record)
-        kind_at(key).check_names(record, self.reserved)
-        for name in claims:
-            for holder in self._view.claimants(name):
-                if holder != key and holder not in replaced:
-                    raise NameTaken.claimed_by(name, holder)
-        new = any(name not in old_claims for name in claims)
-        if new and (newer := self.state.newer):
-            raise StateUnavailable(
-                f"a newer gateway version has written app records ({newer}) whose names this "
-                "version cannot check: upgrade this gateway"
-            )
-        return new
-
-
-def _implied(state: ConfigState, change: StateChange) -> StateChange:
-    implied: dict[str, Record | None] = {}
-    for hook in filter(None, (kind.implied for kind in linked_kinds())):
-        records = hook(state, change)
-        if shared := {key: implied[key] for key in records if key in implied}:
-            # Build on the earlier hook's version, or one revocation would undo the other.
-            records = hook(state.with_change(shared)[0], change)
-        implied.update(records)
-    return implied
-
-
-def _is_guarded_tenant_write(key: str, record: Record | None) -> bool:
-    """Return whether this is a tenant's write that requires the bucket to be unchanged.
-
-    Without that condition, two concurrent writes could together exceed a quota, or leave rules
-    behind for the next app with the same ID.
-    """
-    call = authorship()
-    if call is None or call.permissions.can_access(None) or kind_at(key).is_part:
-        return False
-    return not kind_at(key).frees_quota(record)
-
-
-def _is_credential_by_token(key: str) -> bool:
-    """Return whether a concurrent revocation of the author's token must not miss this write."""
-    call = authorship()
-    return call is not None and bool(call.tokens) and kind_at(key).credential is not None
-
-
-def _history_headers(key: str, existing: Stored | Skipped | None) -> dict[str, str]:
-    call = None if kind_at(key).is_part else authorship()
-    headers = jetstream.history_headers(0 if existing is None else existing.revision, call)
-    return headers | jetstream.ROLLUP if kind_at(key).history == "none" else headers
+    return plan

@@ -14,13 +14,13 @@ from smartgw.state.config_state import (
     Stored,
 )
 from smartgw.state.interface import (
+    Authorship,
     PastWrite,
     StateUnavailable,
-    authorship,
 )
 from smartgw.state.jetstream import JetStreamError
 from smartgw.state.keyvalue import KeyValue, NatsRequester, ResponseLost
-from smartgw.state.kinds import encode
+from smartgw.state.kinds import encode, kind_at
 from smartgw.state.view import PAUSE_KEY, StateCache
 from smartgw.state.watcher import BucketFollower
 from smartgw_hosts.nats_client.client import NatsClient, NatsUnavailable
@@ -43,9 +43,14 @@ _MAX_UNACKED_BYTES: Final = 512 << 10
 
 @dataclass(slots=True)
 class WriteProgress:
-    """The progress of a change. Once `sent` is true, it may be stored even if the call fails."""
+    """The progress of a change. Once `sent` is true, it may be stored even if the call fails.
+
+    `deleted_at` is the revision that a rejection has named. For a key without a record, that is its
+    deletion marker, which the next attempt must expect.
+    """
 
     sent: bool = False
+    deleted_at: int = 0
     checking_seconds: float = 0.0
 
 
@@ -72,7 +77,7 @@ class BucketWriter:
         self._send_slots = asyncio.Semaphore(_MAX_CONCURRENT_WRITES)
         self.writes = 0
 
-    async def send(
+    async def _send(
         self, key: str, value: bytes, headers: bytes, change: StateChange, progress: WriteProgress
     ) -> int:
         """Write a change's last record, and return its revision once it is applied locally."""
@@ -113,7 +118,7 @@ class BucketWriter:
                 return existing.revision
         return None
 
-    async def allow_batches(self) -> None:
+    async def _allow_batches(self) -> None:
         """Enable atomic batches on the bucket. Raises StateUnavailable."""
         try:
             if await self._follower.allow_batches():
@@ -127,24 +132,39 @@ class BucketWriter:
         raise StateUnavailable(f"the bucket does not support atomic batches: {reason}")
 
     async def send_batch(
-        self, before: ConfigState, change: StateChange, seen: int | None, progress: WriteProgress
+        self,
+        before: ConfigState,
+        change: StateChange,
+        author: Authorship | None,
+        progress: WriteProgress,
+        *,
+        seen: int | None,
+        trims_history: bool,
     ) -> int:
-        """Write a batch, and return its last revision once it is applied locally.
+        """Write a change atomically, and return its last revision once it is applied locally.
 
-        The write requires the bucket to be at revision `seen`. If `seen` is None, it only requires
-        the changed records to be as they are in `before`.
+        Args:
+            seen: The revision that the bucket must still have. If it is None, only the changed
+                records must be as they are in `before`.
+            trims_history: Whether to discard the versions that `Kind.history` does not keep.
         """
+        if len(change) > 1:
+            await self._allow_batches()
         bucket, batch, unconfirmed = self._follower.bucket, secrets.token_hex(12), 0
         assert bucket is not None, "the bucket must be read before it can be written to"
         for position, (key, record) in enumerate(change.items(), 1):
             existing, last = before.records.get(key), position == len(change)
             replaces = 0 if existing is None else existing.revision
             value = b"" if record is None else encode(record)
+            retention = jetstream.retention_headers(
+                bucket, kind_at(key).history, is_deletion=record is None
+            )
             headers = jetstream.put_headers(
                 jetstream.DELETION if record is None else {},
-                jetstream.history_headers(replaces, authorship() if last else None),
+                retention if trims_history else {},
+                jetstream.history_headers(replaces, author if last else None),
                 jetstream.batch_headers(batch, position, len(change)),
-                key_revision=replaces if seen is None else None,
+                key_revision=(replaces or progress.deleted_at) if seen is None else None,
                 bucket_revision=seen if position == 1 else None,
             )
             if last:
@@ -159,13 +179,12 @@ class BucketWriter:
                     raise StateUnavailable("NATS does not accept batches; upgrade nats-server")
             elif not self._nats.publish(subject, value, headers=headers):
                 raise NatsUnavailable("no connection to NATS")
-        return await self.send(key, value, headers, change, progress)
+        return await self._send(key, value, headers, change, progress)
 
-    async def sync(self) -> bool:
-        """Wait until all earlier writes have been received. Always returns True."""
+    async def sync(self) -> None:
+        """Wait until all earlier writes have been received."""
         if not self._follower.fault:
             await self._follower.wait_for_revision((await self._follower.kv.info()).revision)
-        return True
 
     async def catch_up(self, rejection: JetStreamError) -> int:
         """Wait for the write that caused a conflict. Return its revision, or 0 if it is unknown."""
@@ -182,7 +201,7 @@ class BucketWriter:
     async def request_pause(self) -> int:
         """Ask all other writers to pause, and return the revision of that request."""
         headers = jetstream.put_headers(jetstream.DELETION)
-        return await self.send(
+        return await self._send(
             key=PAUSE_KEY,
             value=b"",
             headers=headers,

@@ -20,7 +20,7 @@ from smartgw.base.wording import summarize_names
 from smartgw.control.api.operations import ApiRequest
 from smartgw.control.api.responses import rfc3339
 from smartgw.control.health.changes import ReportedChange
-from smartgw.state.interface import ChangeOwners, RecordVersions, authorship
+from smartgw.state.interface import ChangeOwners, RecordVersions
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 
 MAX_LINE: Final = 64 << 10
@@ -112,7 +112,7 @@ class Audit:
     ) -> dict[str, Any]:
         """Report a change to `on_change`, and return the fields that all its audit lines share."""
         caller = call.service
-        now, author = time.time(), authorship()
+        now, author = time.time(), call.intent.author
         author_fields: dict[str, Any] = {}
         records: RecordVersions = {}
         if author is not None:

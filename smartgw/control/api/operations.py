@@ -23,6 +23,7 @@ from smartgw.control.api.responses import (
     require_permission,
 )
 from smartgw.proxy.auth.jwt import Caller
+from smartgw.state.interface import BY_GATEWAY, Intent
 
 MAX_BODY: Final = 64 << 10
 
@@ -186,6 +187,7 @@ class ApiRequest:
         patched: The fields that a PATCH names, or None for other methods. A patch's `body` also
             has the stored values of the other fields.
         echoed: The read-only fields of a body that came from a GET. `body` omits them.
+        intent: What to pass to the store. It has an author if the operation `writes`.
     """
 
     request: web.Request
@@ -197,6 +199,7 @@ class ApiRequest:
     conditions: Conditions = field(default_factory=Conditions)
     patched: frozenset[str] | None = None
     echoed: Mapping[str, object] = field(default_factory=dict)
+    intent: Intent = BY_GATEWAY
 
     @property
     def tenants(self) -> frozenset[str] | None:

@@ -47,16 +47,15 @@ from smartgw.state.config_state import (
     Skipped,
     StateChange,
     Stored,
-    digest_part_of,
     is_newer,
 )
 from smartgw.state.interface import (
     ChangePlan,
     Conflict,
+    Intent,
     NameTaken,
     StateStore,
     StateUnavailable,
-    note_unchanged,
 )
 from smartgw.state.kinds import MAX_BYTES, Record, encode, key_of, kind_at, kind_for
 from smartgw.state.lookups import BY_LABEL, BY_TENANT, Keys
@@ -244,10 +243,12 @@ class Records:
             record = self._build_record(call, make, current, subject)
             before = _readable(current)
             if before is not None and before.record == record:
-                note_unchanged(store.state, (key,))
+                call.intent.note_unchanged(store.state, (key,))
                 return self._write_reply(store, before, 200)
             try:
-                after = await _write(store, record, 0 if current is None else current.revision)
+                after = await _write(
+                    store, record, 0 if current is None else current.revision, call.intent
+                )
             except Conflict as conflict:
                 await _await_conflicting_change(store, key, conflict, attempt)
                 continue
@@ -289,7 +290,7 @@ class Records:
             if current is None:
                 raise self._unknown(next(iter(subject.values())))
             try:
-                deleted = await _delete(store, key, current.revision, cascade)
+                deleted = await _delete(store, key, current.revision, cascade, call.intent)
             except Conflict as conflict:
                 await _await_conflicting_change(store, key, conflict, attempt)
                 continue
@@ -427,7 +428,9 @@ class Resource:
     make: Callable[..., Record]
     body: type[BaseModel]
     model: type[BaseModel]
-    merge: Callable[[ConfigState, Any, Collection[str]], Record] = lambda _, record, __: record
+    merge: Callable[[ConfigState, Any, Collection[str], Intent], Record] = lambda _, record, *__: (
+        record
+    )
     shown: RecordSerializer = lambda _, record: kind_for(record).write(record)
     checks: Mapping[str, Callable[[str], str]] = field(default_factory=dict)
     query: type[Page] = Page
@@ -459,7 +462,7 @@ class Resource:
             named = call.body.model_fields_set if call.patched is None else call.patched
 
             def merged(_: Record | None) -> Record:
-                return self.merge(store_of(context).state, record, named)
+                return self.merge(store_of(context).state, record, named, call.intent)
 
             return await records.change(call, key_of(record), merged, ids)
 
@@ -530,7 +533,7 @@ async def _await_conflicting_change(
         await asyncio.sleep(_CATCH_UP_SECONDS / 5)
 
 
-async def _write(store: StateStore, record: Record, expect: int) -> Stored:
+async def _write(store: StateStore, record: Record, expect: int, intent: Intent) -> Stored:
     """Like `StateStore.write`, but a move to another tenant is one change with all that it implies.
 
     A rollback of the move can then restore what the move revoked.
@@ -538,19 +541,13 @@ async def _write(store: StateStore, record: Record, expect: int) -> Stored:
     key, state = key_of(record), store.state
     old = state.record(key)
     if old is None or state.tenants_of(old) == state.tenants_of(record):
-        return await store.write(record, expect)
+        return await store.write(record, expect, intent=intent)
 
     def plan(latest: ConfigState) -> StateChange:
         _check_revision(latest, key, expect)
         return {key: record}
 
-    committed = await store.commit(plan)
-    revision = committed.generation - committed.before.generation_offset
-    stored = store.state.stored(key)
-    if stored is not None and stored.revision == revision:
-        return stored
-    # The record has already been overwritten, or has not been received yet.
-    return Stored(record, revision, time.time(), digest_part_of(key, revision, encode(record)))
+    return (await store.commit(plan, intent)).entry_of(record, store.state, time.time())
 
 
 def _check_revision(state: ConfigState, key: str, expect: int) -> None:
@@ -559,7 +556,9 @@ def _check_revision(state: ConfigState, key: str, expect: int) -> None:
         raise Conflict(0 if found is None else found.revision)
 
 
-async def _delete(store: StateStore, key: str, expect: int, cascade: ChangePlan) -> Stored | None:
+async def _delete(
+    store: StateStore, key: str, expect: int, cascade: ChangePlan, intent: Intent
+) -> Stored | None:
     """Like `StateStore.delete`, but with a cascade. Only a cascade requires atomic batches."""
 
     def plan(state: ConfigState) -> StateChange:
@@ -567,8 +566,8 @@ async def _delete(store: StateStore, key: str, expect: int, cascade: ChangePlan)
         return {**cascade(state), key: None}
 
     if cascade(store.state):
-        return (await store.commit(plan)).before.stored(key)
-    return await store.delete(key, expect)
+        return (await store.commit(plan, intent)).before.stored(key)
+    return await store.delete(key, expect, intent=intent)
 
 
 def can_access_record(call: ApiRequest, state: ConfigState, record: Record) -> bool:

@@ -7,14 +7,14 @@ from typing import Final
 from smartgw.base.permissions import Permissions
 from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.effects import Effect, name_some
-from smartgw.state.interface import MAX_CHANGE, ChangePlan, Committed, StateStore
+from smartgw.state.interface import MAX_CHANGE, ChangePlan, Committed, Intent, StateStore
 from smartgw.state.kinds import Credential
 
 BATCH_SIZE: Final = MAX_CHANGE * 9 // 10
 """Leaves room for the records that the store adds to a change."""
 
 
-async def commit_in_batches(store: StateStore, plan: ChangePlan) -> list[Committed]:
+async def commit_in_batches(store: StateStore, plan: ChangePlan, intent: Intent) -> list[Committed]:
     """Commit a plan as one change, or in order as several if it is too large.
 
     Otherwise, a thief could prevent a token's revocation by creating enough credentials with it.
@@ -29,7 +29,7 @@ async def commit_in_batches(store: StateStore, plan: ChangePlan) -> list[Committ
         return dict(islice(change.items(), BATCH_SIZE))
 
     while has_more:
-        commits.append(await store.commit(next_batch))
+        commits.append(await store.commit(next_batch, intent))
     return commits
 
 

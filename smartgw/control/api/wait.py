@@ -19,7 +19,7 @@ from smartgw.control.api.revocation import unapplied_effect
 from smartgw.control.api.services import ApiServices
 from smartgw.control.sync.acks import AckResults
 from smartgw.state.disk.bundle import GENERATION_HEADER
-from smartgw.state.interface import AUTHORSHIP, Authorship, DryRunComplete
+from smartgw.state.interface import Authorship, DryRunComplete, Intent
 from smartgw.state.review import Review
 from smartgw_hosts.tasks import spawn
 
@@ -66,7 +66,7 @@ class WriteWaiter:
                 review.forced = _flag(call, "force")
                 review.stops = _flag(call, "dry_run")
             key = key_of_request(call.request)
-            AUTHORSHIP.set(author)
+            call = replace(call, intent=Intent(author))
             try:
                 if key is None or review.stops:
                     reply = await handler(call)
@@ -74,8 +74,6 @@ class WriteWaiter:
                     reply = await self._idempotent.run(call, key, author, lambda: handler(call))
             except DryRunComplete:
                 reply = Reply()
-            finally:
-                author.ended = True
             if review.stops:
                 return Reply({"dry_run": True, "warnings": review.warnings()})
             store = self._gateway.store

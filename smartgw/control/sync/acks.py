@@ -8,13 +8,13 @@ from dataclasses import dataclass, field
 from itertools import count
 from typing import Final
 
-from smartgw.base.permissions import UNRESTRICTED, Permissions
+from smartgw.base.permissions import Permissions
 from smartgw.control.health.heartbeat import GatewayReport, ReportedRefusal
 from smartgw.control.health.heartbeat_service import Heartbeat
 from smartgw.control.sync.applier import ChangeApplier
 from smartgw.state.buckets import BucketKind
 from smartgw.state.config_state import ConfigState, StateChange
-from smartgw.state.interface import ChangeRefused, authorship
+from smartgw.state.interface import ChangeRefused, Intent
 from smartgw.state.kinds import describe_key, kind_at, kind_of, readable_formats
 from smartgw.state.problems import BUCKET_LOST
 from smartgw.state.store import JetStreamStore
@@ -91,7 +91,9 @@ def collect_acks(generation: int, reports: Reports, earlier: Collection[int] = (
     return results
 
 
-def check_readable(state: ConfigState, change: StateChange, reports: Reports) -> None:
+def check_readable(
+    state: ConfigState, change: StateChange, reports: Reports, permissions: Permissions
+) -> None:
     """Raise ChangeRefused if a running gateway is too old to read a record in the change.
 
     A record that the gateway already cannot read may still change, so that a key can always be
@@ -106,8 +108,6 @@ def check_readable(state: ConfigState, change: StateChange, reports: Reports) ->
             outdated = range(0 if stored is None else version_of(stored), version_of(record))
             needed.setdefault((kind_of(key), outdated, state.tenants_of(record)), key)
     reporting = [report for report, current in reports if current] if needed else []
-    author = authorship()
-    permissions = UNRESTRICTED if author is None else author.permissions
     if permissions.can_access(None):
         reporting = [report for report in reporting if not report.tenants]
     for (kind, outdated, tenants), key in needed.items():
@@ -191,8 +191,6 @@ class AckTracker:
         heartbeat.reporters.append(self._report)
         heartbeat.on_report.append(self._on_report)
         applier.on_report = heartbeat.report_now
-        if store is not None:
-            store.checks += (self._check_change,)
 
     async def wait(
         self,
@@ -250,8 +248,9 @@ class AckTracker:
         lagging.pop(self._heartbeat.name, None)
         return lagging
 
-    def _check_change(self, state: ConfigState, change: StateChange) -> None:
-        check_readable(state, change, self._heartbeat.state_peers())
+    def check_change(self, state: ConfigState, change: StateChange, intent: Intent) -> None:
+        """Raise ChangeRefused if the other gateways' reports rule out a change."""
+        check_readable(state, change, self._heartbeat.state_peers(), intent.permissions)
         others = self._heartbeat.reports.last(time.monotonic())
         check_not_lost(state, change, others, self._bucket)
 

@@ -29,7 +29,6 @@ from smartgw.settings.keys import load_encryptor, load_gateway_identity
 from smartgw.state.config_state import ConfigState, Kept, Skipped, StateDiff, linked_kinds
 from smartgw.state.disk.bundle import MAX_HEADER_BYTES, SignedFormat, signer_of
 from smartgw.state.disk.folder import retired_keys
-from smartgw.state.interface import without_authorship
 from smartgw.state.kinds import decode, describe_key, encode
 from smartgw.state.problems import CHANGE_NOT_APPLIED
 from smartgw.state.settings import SETTINGS_KEY
@@ -380,8 +379,7 @@ class ChangeApplier(BackgroundService):
         # If applying fails, keep the diff for the next attempt, because acknowledging a later
         # change also acknowledges this one.
         self._unapplied = diff
-        with without_authorship():
-            self._on_change(self.active_state, diff)
+        self._on_change(self.active_state, diff)
         self._unapplied = None
         self._due.set()
 

@@ -3,7 +3,7 @@
 from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.control.tenants.quotas import QUOTAS, Quota, exceeded_message
 from smartgw.control.tenants.records import Tenant
-from smartgw.state.interface import ChangeRefused, authorship
+from smartgw.state.interface import ChangeRefused, Intent
 
 
 class QuotaExceeded(ChangeRefused):
@@ -20,9 +20,9 @@ class QuotaExceeded(ChangeRefused):
         )
 
 
-def enforced_quotas(tenant: Tenant) -> set[Quota]:
-    """Return the quotas of a tenant that apply to the current writer."""
-    author = authorship()
+def enforced_quotas(tenant: Tenant, intent: Intent) -> set[Quota]:
+    """Return the quotas of a tenant that apply to a change."""
+    author = intent.author
     if author is not None and not author.permissions.can_access(None):
         # The default tenant is the platform, so it has only the quotas that the operator has set.
         is_platform = author.permissions.is_controller and tenant.tenant == DEFAULT_TENANT

@@ -25,7 +25,7 @@ from smartgw.routing.rules.document import (
 )
 from smartgw.routing.rules.egress import Networks
 from smartgw.state.config_state import ConfigState, StateChange
-from smartgw.state.interface import ChangeRefused, authorship
+from smartgw.state.interface import ChangeRefused, Intent
 from smartgw_hosts.protocol.addresses import AddressRefused
 
 AddressFilter = Callable[[UpstreamUrl, Iterable[str], Networks | None], object]
@@ -36,12 +36,14 @@ _ELSEWHERE: Final = frozenset((UrlUpstream, AppUpstream))
 """The kinds of upstream that send requests somewhere other than the app's own hosts."""
 
 
-def check_catalogs(allowed: AddressFilter, state: ConfigState, change: StateChange) -> None:
+def check_catalogs(
+    allowed: AddressFilter, state: ConfigState, change: StateChange, intent: Intent
+) -> None:
     """Raise ChangeRefused if a change to a catalog, or to an app that it deploys, breaks it.
 
     Existing faults are tolerated, so that they never block a suspension or a partial repair.
     """
-    if (author := authorship()) is None:
+    if intent.author is None:
         return  # a container's label must be able to protect its app, even from a catalog
     catalogs = _affected_catalogs(state, change)
     if not catalogs:
@@ -53,7 +55,7 @@ def check_catalogs(allowed: AddressFilter, state: ConfigState, change: StateChan
             continue
         known = set(() if old is None else _faults(allowed, state, old))
         for reason, message in sorted(set(_faults(allowed, after, new)) - known):
-            if author.permissions.can_access(new.effective_tenant):
+            if intent.permissions.can_access(new.effective_tenant):
                 raise ChangeRefused(reason, f"catalog {app_id}: {message}")
             raise ChangeRefused(
                 reason, "this would break another tenant's catalog; ask the operator"

@@ -5,9 +5,7 @@ creating the app again need not remove it, so neither step leaves a gap for a ho
 """
 
 from collections import defaultdict
-from collections.abc import Iterator, Set
-from contextlib import contextmanager
-from contextvars import ContextVar
+from collections.abc import Set
 from dataclasses import dataclass, replace
 from operator import attrgetter
 from typing import Annotated, Final, Protocol
@@ -22,6 +20,7 @@ from smartgw.features.apps.policy_history import PolicyHistory, get_history, upd
 from smartgw.features.apps.queries import app_tenant, get_app
 from smartgw.features.apps.records import MAX_OWNER_EPOCH, App, app_key, app_of_key
 from smartgw.state.config_state import ConfigState, LinkedKind, Skipped, StateChange
+from smartgw.state.interface import Intent
 from smartgw.state.kinds import key_of
 from smartgw_hosts.protocol.ids import ANY_CLUSTER
 from smartgw_hosts.tunnel.inventory import BACKEND_PREFIX
@@ -30,7 +29,6 @@ DELETED_APPS: Final = "deleted_apps"
 MAX_DELETED_APPS: Final = 20_000
 CONTROLLER_PREFIXES: Final = (SITE_PREFIX, BACKEND_PREFIX)
 """Hosts never register apps with these IDs, so such apps need no marker."""
-_LEAVES_MARKERS: Final = ContextVar("markers", default=True)
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,20 +121,8 @@ def with_former_placement(state: ConfigState, app: App, *, sets_owner: bool) -> 
     return marker.place(app, keeps_owner=sets_owner or marker.owner == ANY_CLUSTER)
 
 
-@contextmanager
-def without_markers() -> Iterator[None]:
-    """Let hosts register the apps that this block deletes again."""
-    token = _LEAVES_MARKERS.set(False)
-    try:
-        yield
-    finally:
-        _LEAVES_MARKERS.reset(token)
-
-
 def deletion_markers(state: ConfigState, change: StateChange) -> StateChange:
     """Return the markers that are missing for the apps that a change deletes."""
-    if not _LEAVES_MARKERS.get():
-        return {}
     deleted = (key for key, record in change.items() if record is None and key in state.records)
     markers = (
         marker_for(get_app(state, app_id) or App(app_id, tenant=app_tenant(state, app_id)))
@@ -145,10 +131,18 @@ def deletion_markers(state: ConfigState, change: StateChange) -> StateChange:
     )
     return state.effective_change(
         {
-            marker.key: replace(marker, overridden=get_history(state, marker.app_id).overridden)
+            marker.key: replace(marker, overridden=_overridden(state, marker.app_id))
             for marker in markers
         }
     )
+
+
+def _overridden(state: ConfigState, app_id: str) -> tuple[str, ...]:
+    """Return an app's policy history, which may have moved to its marker ahead of the deletion."""
+    stored, app = state.stored(_marker_key(app_id)), state.stored(app_key(app_id))
+    is_ahead = stored is not None and app is not None and stored.revision > app.revision
+    marker = get_marker(state, app_id) if is_ahead else None
+    return get_history(state, app_id).overridden or (marker.overridden if marker else ())
 
 
 def _revived_histories(state: ConfigState, change: StateChange) -> StateChange:
@@ -163,8 +157,9 @@ def _revived_histories(state: ConfigState, change: StateChange) -> StateChange:
     return state.effective_change({history.key: history for history in histories})
 
 
-def _implied(state: ConfigState, change: StateChange) -> StateChange:
-    return {**deletion_markers(state, change), **_revived_histories(state, change)}
+def _implied(state: ConfigState, change: StateChange, intent: Intent) -> StateChange:
+    markers = deletion_markers(state, change) if intent.leaves_markers else {}
+    return {**markers, **_revived_histories(state, change)}
 
 
 def rollout_markers(state: ConfigState, change: StateChange) -> StateChange:

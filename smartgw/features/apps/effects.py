@@ -30,7 +30,7 @@ from smartgw.routing.access_config import BUDGET_SCOPES, OPEN_ACCESS, UnitBudget
 from smartgw.routing.app_config import AppState
 from smartgw.state.config_state import ConfigState
 from smartgw.state.effects import Effect, name_some
-from smartgw.state.interface import warn
+from smartgw.state.interface import Intent
 
 _TYPED_ID: Final = re.compile("[a-z-]{3,24}")
 """Longer IDs and those with digits are usually generated, and are similar on purpose."""
@@ -189,17 +189,17 @@ def _catalog_effects(
         yield Effect(app_key(new.app_id), "exposed", message)
 
 
-def warn_about_omissions(state: ConfigState, new: App, fields: Set[str]) -> None:
+def warn_about_omissions(state: ConfigState, new: App, fields: Set[str], intent: Intent) -> None:
     """Require `force` if an app loses a protection that is not among the request's `fields`."""
     if (old := get_app(state, new.app_id)) is None:
         return
     for name in sorted(_protections(old) - _protections(new) - fields):
         message = f'app {new.app_id} loses its "{name}" field, which the change omits'
-        warn(state, Effect(app_key(new.app_id), "exposed", message, needs_force=True))
+        intent.warn(state, Effect(app_key(new.app_id), "exposed", message, needs_force=True))
     before, after = old.access or OPEN_ACCESS, new.access or OPEN_ACCESS
     if before.catalog is not None and before.anyone > after.anyone and "callers" not in fields:
         message = f"catalog {new.app_id} now requires API keys, because the change omits callers"
-        warn(state, Effect(app_key(new.app_id), "notice", message))
+        intent.warn(state, Effect(app_key(new.app_id), "notice", message))
 
 
 def _protections(app: App) -> set[str]:

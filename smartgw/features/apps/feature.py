@@ -2,26 +2,20 @@
 
 import asyncio
 import shlex
-import time
 from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 
 from smartgw.base import pacing
-from smartgw.base.encryption import Encryptor
 from smartgw.control.api.operations import BoundOperation
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature, PathParameter, Tag
 from smartgw.features.apps.api.apps import AppsApi
 from smartgw.features.apps.api.policies import PoliciesApi
 from smartgw.features.apps.api.rules import RulesApi
-from smartgw.features.apps.catalog_checks import check_catalogs
 from smartgw.features.apps.deleted import AppDeletions
-from smartgw.features.apps.loading import check_loadable
 from smartgw.features.apps.mistakes import RULE_MISSPELLED, MistakeMonitor
 from smartgw.features.apps.monitor import BypassMonitor, RegisteredApps
 from smartgw.features.apps.parsed import parse_rules
-from smartgw.features.apps.placement import check_placement
-from smartgw.features.apps.policies import check_controller_apps, check_policies
 from smartgw.features.apps.preparation import needs_preparation, prepare
 from smartgw.features.apps.problems import (
     APP_NOT_SERVED,
@@ -36,11 +30,11 @@ from smartgw.features.apps.queries import (
     routing_update,
 )
 from smartgw.features.apps.records import Policy, RulesHead
-from smartgw.features.apps.restrictions import note_revocation, restricted_apps
+from smartgw.features.apps.restrictions import restricted_apps
 from smartgw.routing.rules.plugin_entry import POLICY_NAME
 from smartgw.settings.keys import load_encryptor
 from smartgw.state.config_state import ConfigState, StateChange, StateDiff
-from smartgw.state.interface import PreparationStep, authorship
+from smartgw.state.interface import Intent, PreparationStep
 from smartgw.state.tenant_queue import TenantExecutor
 from smartgw.telemetry.problem import Finding, Severity
 
@@ -72,33 +66,16 @@ class AppsFeature(Feature):
         self._executor = TenantExecutor()
         self._applied: ConfigState | None = None
 
-    async def load(self) -> None:
-        context = self.context
-        if context.store is not None:
-            context.store.checks.append(check_controller_apps)
-            context.store.checks.append(
-                lambda state, change: check_placement(context.view, state, change)
-            )
-            context.store.checks.append(
-                lambda state, change: check_policies(state, change, time.time())
-            )
-            context.store.checks.append(partial(check_loadable, self._load_encryptor))
-            context.store.checks.append(note_revocation)
-            context.store.preparations.append(self._preparation)
-            context.store.checks.append(
-                lambda state, change: check_catalogs(
-                    context.data_plane.local.pools.dialer.allowed, state, change
-                )
-            )
-
-    def _load_encryptor(self) -> Encryptor | None:
-        return load_encryptor(self.context.settings)
-
-    def _preparation(self, state: ConfigState, change: StateChange) -> PreparationStep | None:
+    def preparation(
+        self, state: ConfigState, change: StateChange, intent: Intent
+    ) -> PreparationStep | None:
+        """Return the step that parses the rules of a change in a thread, if it has any."""
         if not needs_preparation(state, change):
             return None
-        tenants = None if (call := authorship()) is None else call.permissions.tenants
-        return lambda: self._executor.run(tenants, prepare, self._load_encryptor, state, change)
+        encryptor = partial(load_encryptor, self.context.settings)
+        return lambda: self._executor.run(
+            intent.permissions.tenants, prepare, encryptor, state, change
+        )
 
     def routes(self) -> Iterable[BoundOperation]:
         context = self.context

@@ -91,7 +91,7 @@ from smartgw.state.config_state import (
     StateChange,
     record_of,
 )
-from smartgw.state.interface import NameTaken
+from smartgw.state.interface import NameTaken, for_any_intent
 from smartgw.state.kinds import HasFile, Record, claims_of
 from smartgw.state.lookups import BY_APP, BY_LABEL
 from smartgw.state.placements import PLACED, PLACEMENTS
@@ -341,7 +341,7 @@ KINDS: Final = (
         claimant=app_of_claim,
         effects=app_effects,
         check_names=_check_reserved,
-        implied=keep_internal,
+        implied=for_any_intent(keep_internal),
         # Otherwise, rules written concurrently with a deletion would be inherited by the next app
         # with this ID.
         frees_quota=lambda _: False,
@@ -420,7 +420,7 @@ KINDS: Final = (
         describe=lambda name: f"policy history of app {bytes.fromhex(name).decode()}",
         parent=app_key_of_history,
         index=_index_history,
-        implied=updated_histories,
+        implied=for_any_intent(updated_histories),
         is_part=True,
     ),
     DELETED_APP_KIND,

@@ -15,6 +15,7 @@ from smartgw.features.apps.queries import ROUTING, app_of_claim
 from smartgw.features.apps.records import APPS, LABELED_HOSTNAMES, app_of_key
 from smartgw.routing.table import domain_id
 from smartgw.state.config_state import ConfigState, Draft, Entry, LinkedKind, StateChange, record_of
+from smartgw.state.interface import for_any_intent
 from smartgw.state.kinds import claims_of
 from smartgw.state.lookups import BY_APP, Lookup
 
@@ -70,5 +71,5 @@ KIND: Final = LinkedKind(
     index=_index,
     claims=lambda record: (record.hostname,),
     claimant=app_of_claim,
-    implied=of_deleted_apps,
+    implied=for_any_intent(of_deleted_apps),
 )

@@ -33,6 +33,7 @@ from smartgw.features.apps.records import app_key
 from smartgw.routing.snapshot import ORPHAN_PREFIX
 from smartgw.routing.table import domain_id
 from smartgw.state.config_state import ConfigState, Draft, Entry, LinkedKind, StateChange, record_of
+from smartgw.state.interface import for_any_intent
 from smartgw.state.kinds import claims_of
 from smartgw.state.lookups import BY_TENANT
 
@@ -100,7 +101,7 @@ ORPHANED_HOSTNAME_KIND: Final = LinkedKind(
     lookups={BY_TENANT: lambda marker: (marker.tenant,)},
     listed=lambda _: True,
     index=_index,
-    implied=orphan_markers,
+    implied=for_any_intent(orphan_markers),
     remote_keys=_keys_of_tenants,
     is_part=True,
 )

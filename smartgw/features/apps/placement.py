@@ -7,21 +7,15 @@ data.
 """
 
 import shlex
-from collections.abc import Iterator
-from contextlib import contextmanager
-from contextvars import ContextVar
 from dataclasses import replace
-from typing import Final
 
 from smartgw.features.apps.records import App, app_key
 from smartgw.routing.clusters.view import ClusterView, Mode
 from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.effects import Effect
-from smartgw.state.interface import ChangeRefused
+from smartgw.state.interface import ChangeRefused, Intent
 from smartgw.state.kinds import Record
 from smartgw_hosts.protocol.ids import ANY_CLUSTER
-
-_MAY_CHANGE_OWNER: Final = ContextVar("may_change_owner", default=False)
 
 
 class UnknownCluster(ChangeRefused):
@@ -34,16 +28,6 @@ class DirectoryUnknown(ChangeRefused):
     """A cluster cannot be verified, because no directory is active."""
 
     status = 503
-
-
-@contextmanager
-def changing_owner() -> Iterator[None]:
-    """Allow the writes in this block to change the placement of existing apps."""
-    token = _MAY_CHANGE_OWNER.set(True)
-    try:
-        yield
-    finally:
-        _MAY_CHANGE_OWNER.reset(token)
 
 
 def keep_placement(requested: App, current: Record | None, *, sets_owner: bool) -> App:
@@ -64,14 +48,16 @@ def same_placement(first: App, second: App) -> bool:
     return first.with_placement_of(second) == first
 
 
-def check_placement(view: ClusterView, state: ConfigState, change: StateChange) -> None:
+def check_placement(
+    view: ClusterView, state: ConfigState, change: StateChange, intent: Intent
+) -> None:
     """Validate the placement of each app in a change.
 
     Raises:
         ChangeRefused: The change alters a placement, deletes an app during its move, or creates an
             app in an unknown cluster.
     """
-    if _MAY_CHANGE_OWNER.get():
+    if intent.moves_apps:
         return
     for key, after in change.items():
         before = state.record(key)

@@ -29,7 +29,7 @@ from smartgw.routing.access_config import OPEN_ACCESS
 from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.credentials import find_credentials
 from smartgw.state.effects import name_some
-from smartgw.state.interface import ChangeRefused, authorship
+from smartgw.state.interface import ChangeRefused, Intent
 from smartgw.state.kinds import describe_key, kind_of
 from smartgw_hosts.containers.labels import POLICY_LABEL
 
@@ -83,12 +83,12 @@ def check_policies(state: ConfigState, change: StateChange, now: float) -> None:
             )
 
 
-def check_controller_apps(state: ConfigState, change: StateChange) -> None:
+def check_controller_apps(state: ConfigState, change: StateChange, intent: Intent) -> None:
     """Raise ChangeRefused if a caller sets the rules or the protection of a controller's app.
 
     The controller may create the app again at any time, with only what its objects say.
     """
-    if (call := authorship()) is None or call.permissions.is_controller:
+    if intent.author is None or intent.permissions.is_controller:
         return
     for key in change:
         app_id = app_of_key(key) or app_of_rules_key(key) or ""

@@ -19,7 +19,7 @@ from smartgw.proxy.plugins.registry import PLUGINS
 from smartgw.routing.access_config import OPEN_ACCESS
 from smartgw.routing.app_config import AppState
 from smartgw.state.config_state import ConfigState, StateChange, StateDiff
-from smartgw.state.interface import authorship
+from smartgw.state.interface import Intent
 from smartgw.state.kinds import Record
 
 _MAX_COMPARED_APPS: Final = 2_000
@@ -74,9 +74,9 @@ def _may_guard(rules: bytes | None) -> bool:
     return is_unreadable or (rules is not None and any(name in rules for name in _GUARD_NAMES))
 
 
-def note_revocation(state: ConfigState, change: StateChange) -> None:
-    """Tell the current API call if its change suspends or closes an app, or may remove a user."""
-    call = authorship()
+def note_revocation(state: ConfigState, change: StateChange, intent: Intent) -> None:
+    """Tell the author if a change suspends or closes an app, or may remove a user."""
+    call = intent.author
     if call is not None and not call.review.revokes:
         call.review.revokes = any(_revokes(state, key, new) for key, new in change.items())
 

@@ -1,7 +1,6 @@
 """Connects the changes feature to the gateway."""
 
 from collections.abc import Iterable
-from functools import partial
 
 from smartgw.control.api.operations import BoundOperation
 from smartgw.control.context import Context
@@ -11,9 +10,8 @@ from smartgw.features.changes.api.apply import ApplyApi
 from smartgw.features.changes.api.deletions import Deletions
 from smartgw.features.changes.api.history import ChangesApi
 from smartgw.features.changes.api.rollback_offers import RollbackOffers
-from smartgw.features.changes.api.settings import SettingsApi, check_settings
+from smartgw.features.changes.api.settings import SettingsApi
 from smartgw.features.changes.history import ChangeLog, annotated
-from smartgw.features.changes.managers import Inventories
 from smartgw.features.changes.problems import GUARDS_NOT_COMBINED
 from smartgw.features.changes.stored_history import StoredHistory
 from smartgw.features.dns.feature import DnsFeature
@@ -55,9 +53,6 @@ class ChangesFeature(Feature):
         self._apply = ApplyApi(context, deletions, dns.zones_api, domains, rollouts.api)
         self._changes = ChangesApi(context, self.history, RollbackOffers(context, self._apply))
         rollouts.api.use_outcomes(self._changes)
-        if context.store is not None:
-            context.store.checks.append(partial(check_settings, context.resolver))
-            context.store.prerequisites.append(Inventories().disown)
 
     async def stop(self) -> None:
         await self.history.stop()

@@ -20,7 +20,7 @@ from smartgw.base.codec import Base64, Codec
 from smartgw.features.domains.lifecycle import ENDED_STATES
 from smartgw.features.domains.records import DomainClaim
 from smartgw.state.config_state import ConfigState, StateChange
-from smartgw.state.interface import ChangeRefused, authorship
+from smartgw.state.interface import ChangeRefused, Intent
 from smartgw.state.kinds import Kind, kind_of
 
 INVENTORIES: Final = "inventories"
@@ -191,11 +191,10 @@ class Inventories:
             other for other in self._keys if other.tenants == manager.tenants and other != manager
         )
 
-    def disown(self, desired: ConfigState, change: StateChange) -> StateChange:
+    def disown(self, desired: ConfigState, change: StateChange, intent: Intent) -> StateChange:
         """Return the inventory updates that remove the stale keys of recreated records."""
-        author = authorship()
         created = created_keys(desired, change)
-        if not created or (author is not None and author.assigns_managers):
+        if not created or intent.assigns_managers:
             return {}
         return self.at(desired).assign(dict.fromkeys(created))
 

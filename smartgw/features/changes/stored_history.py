@@ -19,7 +19,7 @@ from smartgw.features.changes.history import MAX_CHANGES, READ_BATCH_SIZE, Chang
 from smartgw.settings.sections.state import StateConfig
 from smartgw.state import jetstream
 from smartgw.state.buckets import BucketKind
-from smartgw.state.interface import StateUnavailable, without_authorship
+from smartgw.state.interface import StateUnavailable
 from smartgw.state.jetstream import JetStreamError
 from smartgw.state.keyvalue import KeyValue
 from smartgw.state.store import JetStreamStore
@@ -73,8 +73,7 @@ class StoredHistory:
         if self._store is not None:
             self._unsaved.append(change)
             if _is_idle(self._writer):
-                with without_authorship():
-                    self._writer = asyncio.create_task(self._write(self._store), name="history")
+                self._writer = asyncio.create_task(self._write(self._store), name="history")
 
     async def load(self) -> None:
         """Read the changes that this gateway has not been told about, if NATS is available."""

@@ -13,16 +13,12 @@ from smartgw.control.feature import Feature, PathParameter, Tag
 from smartgw.features.credentials.host_revocation import HostRevocationApi
 from smartgw.features.credentials.join_tokens import JoinTokensApi
 from smartgw.features.credentials.keys.api import KeysApi
-from smartgw.features.credentials.keys.budget_groups import GROUPS, check_budget_groups
+from smartgw.features.credentials.keys.budget_groups import GROUPS
 from smartgw.features.credentials.keys.budget_groups_api import BudgetGroupsApi
 from smartgw.features.credentials.keys.records import KEYS
 from smartgw.features.credentials.settings import OidcConfig
 from smartgw.features.credentials.tokens import expiry
 from smartgw.features.credentials.tokens.api import EndAppSessions, TokensApi
-from smartgw.features.credentials.tokens.kinds import (
-    check_app_limit,
-    check_author_token,
-)
 from smartgw.features.credentials.tokens.oidc import OidcProvider
 from smartgw.features.credentials.tokens.pending_sign_outs import EndLinkSession, PendingSignOuts
 from smartgw.features.credentials.tokens.records import (
@@ -118,12 +114,6 @@ class CredentialsFeature(Feature):
         context.credentials.page.sign_out_checks.append(
             lambda session: self._sign_outs.has_ended(session.id)
         )
-
-    async def start(self) -> None:
-        # These must precede all checks that other features have added in `load`.
-        if self.context.store is not None:
-            self.context.store.checks[:0] = (check_author_token, check_app_limit)
-            self.context.store.checks.append(check_budget_groups)
 
     async def stop(self) -> None:
         await cancel_and_wait(self._use_check, self._sign_out_retry)

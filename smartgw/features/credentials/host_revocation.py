@@ -96,12 +96,12 @@ class HostRevocationApi(Endpoints, tag="enrollments"):
                     change[token_key(token.token_id)] = token.revoke(key)
             if cluster in enrolled:
                 block = _block(state, cluster, host_id, overrules_verifier=has_verifier)
-                change[enrollment_key(cluster, host_id)] = block
+                change[enrollment_key(cluster, host_id)] = with_creator(block, call.intent)
             if not change:
                 raise unknown_host(host_id)
             return change
 
-        await store.commit(plan)
+        await store.commit(plan, call.intent)
         subject = {"host_id": host_id}
         for token in tokens[:1]:
             subject["token_id"] = token.token_id
@@ -151,4 +151,4 @@ def _block(
     current = state.get(enrollment_key(cluster, host_id), Enrollment)
     key = current.key if current else Identity.from_seed(os.urandom(SEED_BYTES)).public_key
     apps = ("revoked",) if overrules_verifier else ()
-    return with_creator(Enrollment(host_id, key, cluster, apps, REVOKED_EXPIRY))
+    return Enrollment(host_id, key, cluster, apps, REVOKED_EXPIRY)

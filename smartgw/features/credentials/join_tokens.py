@@ -81,6 +81,7 @@ from smartgw.features.hosts.tokens import (
 )
 from smartgw.features.hosts.tunnels.service import HostTunnels
 from smartgw.state.config_state import ConfigState, StateChange, is_newer
+from smartgw.state.interface import Intent
 from smartgw.state.lookups import BY_APP
 from smartgw_hosts.joining.token import MAX_URLS, JoinToken, parse_urls
 from smartgw_hosts.protocol.identity import PublicKey
@@ -340,7 +341,7 @@ class JoinTokensApi(Endpoints, tag="enrollments"):
                 return change
             return {**guard_invited(state, token, body.policy, self._context.settings), **change}
 
-        await store_of(self._context).commit(plan)
+        await store_of(self._context).commit(plan, call.intent)
         created = _token_json(token) | {"policy": body.policy}
         await self._audit(call, "join_token.create", token, before=None, after=created)
         return Reply(created | invitation | {"internal_ports": self._internal_ports(token)}, 201)
@@ -383,7 +384,7 @@ class JoinTokensApi(Endpoints, tag="enrollments"):
         """
         call.require_permission()
         committed = await store_of(self._context).commit(
-            lambda state: {token_key(_find(call, state).token_id): None}
+            lambda state: {token_key(_find(call, state).token_id): None}, call.intent
         )
         token = _find(call, committed.before)
         await self._audit(call, "join_token.delete", token, before=_token_json(token), after=None)
@@ -411,7 +412,7 @@ class JoinTokensApi(Endpoints, tag="enrollments"):
                 raise unknown("host", host_id[:64])
             return {token_key(token.token_id): token.revoke(key)}
 
-        token = _find(call, (await store_of(self._context).commit(plan)).before)
+        token = _find(call, (await store_of(self._context).commit(plan, call.intent)).before)
         await self._audit(call, "host.revoke", token, before={"host_id": host_id}, after=None)
         return Reply(None, 204)
 
@@ -521,7 +522,7 @@ def _plan_creation(
     tenant = None
     if token.app_id is not None:
         tenant = _writable_tenant(call, state, token.app_id)
-        _check_limits(state, token, tenant, containers[tenant], now)
+        _check_limits(state, token, tenant, containers[tenant], now, call.intent)
     # The platform's tokens stay for a day, so that a late attempt to join is told of the expiry.
     cutoff = now if tenant else now - DEFAULT_TTL
     unused = [
@@ -545,7 +546,12 @@ def _excess_suspended(state: ConfigState, tenant: str | None) -> list[str]:
 
 
 def _check_limits(
-    state: ConfigState, token: EnrollmentToken, tenant: str, containers: int, now: float
+    state: ConfigState,
+    token: EnrollmentToken,
+    tenant: str,
+    containers: int,
+    now: float,
+    intent: Intent,
 ) -> None:
     """Check that an app and its tenant have room for another token."""
     app_id = token.app_id
@@ -556,7 +562,7 @@ def _check_limits(
             f"app {app_id} already has {MAX_OPEN_TOKENS} unused join tokens; revoke one"
         )
     limits = tenant_in(state, tenant)
-    if Quota.HOSTS not in enforced_quotas(limits):
+    if Quota.HOSTS not in enforced_quotas(limits, intent):
         return
     usage = reserved_hosts(state, tenant, now) + containers
     if usage + token.uses > limits.limit(Quota.HOSTS):

@@ -23,7 +23,14 @@ from smartgw.features.dns.records import (
     part_key,
 )
 from smartgw.state.config_state import Skipped, Stored
-from smartgw.state.interface import ChangeRefused, Conflict, StateStore, StateUnavailable
+from smartgw.state.interface import (
+    BY_GATEWAY,
+    ChangeRefused,
+    Conflict,
+    Intent,
+    StateStore,
+    StateUnavailable,
+)
 from smartgw.state.jetstream import MAX_MESSAGE_BYTES
 from smartgw.state.kinds import encode
 from smartgw.state.parts import (
@@ -73,6 +80,7 @@ class ZoneStore:
         touched: Collection[bytes] | None = None,
         *,
         over: Stored | Skipped | None = None,
+        intent: Intent,
     ) -> Stored:
         """Replace the version `before` of a zone, and return the new head.
 
@@ -111,10 +119,10 @@ class ZoneStore:
         )
         if len(encode(head)) > MAX_MESSAGE_BYTES:
             raise EditRefused(ZoneRule.ZONE_TOO_LARGE, zone.origin)
-        written = await self._write(zone.origin, parts)
+        written = await self._write(zone.origin, parts, intent)
         try:
             stored = await self.state_store.write(
-                head, 0 if stored_head is None else stored_head.revision
+                head, 0 if stored_head is None else stored_head.revision, intent=intent
             )
         except (ChangeRefused, Conflict, StateUnavailable) as error:
             # Keep the parts if the head may have been stored (or if this task is canceled).
@@ -132,9 +140,9 @@ class ZoneStore:
         """Return a zone's stored head, whether or not it has been applied."""
         return _head(self.state_store.state.stored(head_key(origin)))
 
-    async def delete(self, origin: bytes, stored_head: Stored | Skipped) -> None:
+    async def delete(self, origin: bytes, stored_head: Stored | Skipped, *, intent: Intent) -> None:
         """Delete the zone with the given stored head. Raises Conflict or StateUnavailable."""
-        await self.state_store.delete(head_key(origin), stored_head.revision)
+        await self.state_store.delete(head_key(origin), stored_head.revision, intent=intent)
         if (head := _head(stored_head)) is not None:
             self._delete_soon(origin, head.parts)
         self._delete_soon(origin, self._orphaned_parts(origin))
@@ -157,7 +165,7 @@ class ZoneStore:
         previous = Packed(head.content, count=len(contents), size=head.size)
         return repack(previous, lambda number: b"".join(contents[number]), zone, touched)
 
-    async def _write(self, origin: bytes, parts: Iterable[ZonePart]) -> list[str]:
+    async def _write(self, origin: bytes, parts: Iterable[ZonePart], intent: Intent) -> list[str]:
         """Store parts, a few at a time. Return their names."""
         written: list[str] = []
         semaphore = asyncio.Semaphore(MAX_CONCURRENT_WRITES)
@@ -169,7 +177,7 @@ class ZoneStore:
                     return
                 written.append(part.name)
                 try:
-                    await self.state_store.write(part, 0)
+                    await self.state_store.write(part, 0, intent=intent)
                 except (Conflict, StateUnavailable) as error:
                     errors.append(error)
 
@@ -224,7 +232,7 @@ class ZoneStore:
         await self.state_store.sync()
         if (head := self.head(origin)) is None or name not in head.parts:
             with contextlib.suppress(Conflict):  # written by a newer gateway version
-                await self.state_store.delete(part_key(origin, name))
+                await self.state_store.delete(part_key(origin, name), intent=BY_GATEWAY)
 
     async def _wait_applied(self, origin: bytes, revision: int) -> None:
         try:

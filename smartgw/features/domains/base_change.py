@@ -9,12 +9,12 @@ from smartgw.features.domains.records import DomainClaim
 from smartgw.features.domains.shared_target import shared_token
 from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.effects import Effect, name_some
-from smartgw.state.interface import warn
+from smartgw.state.interface import Intent
 from smartgw.state.settings import SETTINGS_KEY, stored_base_domains
 
 
 def warn_about_removed_bases(
-    state: ConfigState, change: StateChange, *, is_member: Callable[[str], bool]
+    state: ConfigState, change: StateChange, intent: Intent, *, is_member: Callable[[str], bool]
 ) -> None:
     """Name the domains that may point to a removed base domain. O(n) if one is removed."""
     if SETTINGS_KEY not in change:
@@ -38,7 +38,7 @@ def warn_about_removed_bases(
             f"{name_some(domains)}; keep {wildcards} in DNS until their owners have set the new "
             "records from `smartgw domains show`"
         )
-        warn(state, Effect(SETTINGS_KEY, "removed", message))
+        intent.warn(state, Effect(SETTINGS_KEY, "removed", message))
 
 
 def _points_to(state: ConfigState, claim: DomainClaim, bases: Sequence[str]) -> bool:

@@ -1,7 +1,7 @@
 """Connects the domains feature to the gateway."""
 
 from collections.abc import Iterable, Mapping, Sequence
-from functools import cached_property, partial
+from functools import cached_property
 from typing import Any
 
 from smartgw.control.api.operations import BoundOperation
@@ -11,10 +11,8 @@ from smartgw.features.apps.domain_keys import DOMAINS
 from smartgw.features.dns.feature import DnsFeature
 from smartgw.features.domains.addresses import GatewayAddresses
 from smartgw.features.domains.api.endpoints import Domains
-from smartgw.features.domains.base_change import warn_about_removed_bases
 from smartgw.features.domains.proofs import cname_target
 from smartgw.features.domains.records import PROBERS, get_claim
-from smartgw.features.domains.serving import check_redirects
 from smartgw.features.domains.settings import DomainsConfig
 from smartgw.features.domains.shared_target import shared_token
 from smartgw.features.domains.shared_target_api import SharedTargetApi
@@ -48,11 +46,6 @@ class DomainsFeature(Feature):
         self.api = Domains(
             context, self.watcher, GatewayAddresses(self._resolve_targets), self._find_zone
         )
-        if context.store is not None:
-            context.store.checks.append(check_redirects)
-            context.store.checks.append(
-                partial(warn_about_removed_bases, is_member=context.is_member)
-            )
 
     def routes(self) -> Iterable[BoundOperation]:
         return (*self.api.routes(), *SharedTargetApi(self.context).routes())

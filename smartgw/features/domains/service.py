@@ -44,11 +44,12 @@ from smartgw.features.domains.records import (
 from smartgw.features.domains.scheduler import FairSlots
 from smartgw.state.config_state import ConfigState, StateDiff
 from smartgw.state.interface import (
+    BY_GATEWAY,
     Conflict,
+    Intent,
     NameTaken,
     StateStore,
     StateUnavailable,
-    without_authorship,
 )
 from smartgw_dns.public_suffixes import is_public_suffix
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
@@ -204,18 +205,18 @@ class DomainWatcher:
             else watched.checked + lifecycle.MIN_CHECK_INTERVAL - self._clock()
         )
 
-    async def check(self, key: str) -> None:
+    async def check(self, key: str, intent: Intent) -> None:
         """Check a claim now, after its owner changed the DNS. Raises StateUnavailable.
 
         If the caller is canceled, the claim is checked in the background instead.
         """
         try:
-            await self._check_requested(key)
+            await self._check_requested(key, intent)
         except asyncio.CancelledError:
             self.check_soon(key)
             raise
 
-    async def _check_requested(self, key: str) -> None:
+    async def _check_requested(self, key: str, intent: Intent) -> None:
         watched = self._watched.get(key)
         if watched is not None and watched.record.state not in lifecycle.ENDED_STATES:
             watched.checked = self._clock()
@@ -223,7 +224,7 @@ class DomainWatcher:
             async with self._requested.setdefault(holder, asyncio.Semaphore(MAX_REQUESTED)):
                 planned = watched.due
                 self._schedule_next(
-                    key, planned, await self.run_check(watched.record, requested=True)
+                    key, planned, await self.run_check(watched.record, intent, requested=True)
                 )
 
     async def stop(self) -> None:
@@ -257,8 +258,7 @@ class DomainWatcher:
                 ):
                     self._schedule(key, IMMEDIATELY)
         if (self._watched or self._backlog) and self._task is None:
-            with without_authorship():
-                self._task = asyncio.create_task(self._run(), name="domains")
+            self._task = asyncio.create_task(self._run(), name="domains")
 
     def _track(self, key: str, state: ConfigState) -> None:
         stored = state.stored(key)
@@ -407,7 +407,9 @@ class DomainWatcher:
         """Tell the other gateways that this gateway is available to check domains."""
         self._present_until = now + PRESENCE_SECONDS
         try:
-            await self._store.write(DomainProber(self._cluster, self._gateway, now))
+            await self._store.write(
+                DomainProber(self._cluster, self._gateway, now), intent=BY_GATEWAY
+            )
         except StateUnavailable, Conflict:
             self._present_until = now + RETRY_SECONDS
 
@@ -441,7 +443,7 @@ class DomainWatcher:
                 watched.due = started
                 assigned = self._is_assigned(key, watched.record)
                 due = (
-                    await self.run_check(watched.record)
+                    await self.run_check(watched.record, BY_GATEWAY)
                     if assigned
                     else self._clock() + lifecycle.DAY
                 )
@@ -461,7 +463,9 @@ class DomainWatcher:
             self._wake.set()
         self._schedule_next(key, started, due)
 
-    async def run_check(self, claim: DomainClaim, *, requested: bool = False) -> float | None:
+    async def run_check(
+        self, claim: DomainClaim, intent: Intent, *, requested: bool = False
+    ) -> float | None:
         """Check a claim now. Return the time of the next check, or None.
 
         Raises StateUnavailable if a new result cannot be stored.
@@ -470,7 +474,7 @@ class DomainWatcher:
         if claim.state in lifecycle.ENDED_STATES or _is_app_deleted(
             claim.app_id, self._store.state
         ):
-            return await self._end_claim(key)
+            return await self._end_claim(key, intent)
         if not self._is_member(self._cluster):
             return self._clock() + lifecycle.HOUR
         watched = self._watched.get(key)
@@ -482,7 +486,7 @@ class DomainWatcher:
             check = _TimedResult(await self._check_claim(claim), started=now)
             self.verdict_counts[check.result.finding.verdict] += 1
         try:
-            return await self._store_result(claim, check, requested=requested)
+            return await self._store_result(claim, check, intent, requested=requested)
         except StateUnavailable:
             # Repeating the check would add to the load that may have caused this failure.
             if watched is not None:
@@ -490,7 +494,7 @@ class DomainWatcher:
             raise
 
     async def _store_result(
-        self, claim: DomainClaim, check: _TimedResult, *, requested: bool
+        self, claim: DomainClaim, check: _TimedResult, intent: Intent, *, requested: bool
     ) -> float | None:
         """Update a claim with a check's result. Return the time of the next check, or None."""
         key = domain_key(claim.domain, claim.app_id)
@@ -518,7 +522,9 @@ class DomainWatcher:
             had_holder = name_holder(self._store.state, claim.domain) is not None
             held = held or (activates and _is_held_by_suspension(before, self._store.state))
             try:
-                held = held or (activates and await self.is_held_by_other(before, result.proof))
+                held = held or (
+                    activates and await self.is_held_by_other(before, result.proof, intent)
+                )
             except Conflict:
                 await self._store.sync()
                 continue
@@ -535,7 +541,7 @@ class DomainWatcher:
                 after = replace(before.life, next_check=now + lifecycle.HOUR)
             try:
                 if after is None:
-                    await self._store.delete(key, stored.revision)
+                    await self._store.delete(key, stored.revision, intent=intent)
                     return None
                 record = replace(record, state=after.state, since=after.since, proof=after.proof)
                 if requested and after.state is ClaimState.PENDING:
@@ -544,13 +550,13 @@ class DomainWatcher:
                     existing.life = after
                     self._update_record(key, existing, record)
                 if record != before:
-                    await self._store.write(record, stored.revision)
+                    await self._store.write(record, stored.revision, intent=intent)
                 if before.served and not record.served:
                     self._wake_other_claims(record)
                 if held and had_holder and name_holder(self._store.state, claim.domain) is None:
                     # The holder released the domain during this check. A release wakes only claims
                     # that are already proven, so this claim would otherwise wait for a day.
-                    return await self.run_check(record)
+                    return await self.run_check(record, intent)
                 return after.next_check
             except Conflict:
                 await self._store.sync()
@@ -579,7 +585,9 @@ class DomainWatcher:
             return replace(result, finding=ProofFinding(ProofVerdict.REACHABLE))
         return result
 
-    async def is_held_by_other(self, claim: DomainClaim, proof: DomainProof) -> bool:
+    async def is_held_by_other(
+        self, claim: DomainClaim, proof: DomainProof, intent: Intent
+    ) -> bool:
         """Return whether another app keeps the domain that `claim` has just proven.
 
         If the other app's proof is gone, its claim is released. Raises StateUnavailable or
@@ -606,11 +614,11 @@ class DomainWatcher:
             return True
         released = lifecycle.release(other.life, self._clock())
         updated = replace(other, state=released.state, since=released.since, taken=True)
-        await self._store.write(updated, stored.revision)
+        await self._store.write(updated, stored.revision, intent=intent)
         _log.info("domains: %s moves from app %s to %s", claim.domain, holder, claim.app_id)
         return False
 
-    async def _end_claim(self, key: str) -> float | None:
+    async def _end_claim(self, key: str, intent: Intent) -> float | None:
         """Release the claim of a deleted app, and delete a claim that ended long ago."""
         for _ in range(MAX_WRITE_ATTEMPTS):
             state, now = self._store.state, self._clock()
@@ -621,14 +629,14 @@ class DomainWatcher:
             orphan = _is_app_deleted(claim.app_id, state)
             try:
                 if claim.life.is_deletable(now):
-                    await self._store.delete(key, stored.revision)
+                    await self._store.delete(key, stored.revision, intent=intent)
                     return None
                 if orphan and (claim.token or claim.state not in lifecycle.ENDED_STATES):
                     after = lifecycle.release(claim.life, now, app_deleted=True)
                     updated = replace(
                         claim, state=after.state, since=after.since, token=after.token
                     )
-                    await self._store.write(updated, stored.revision)
+                    await self._store.write(updated, stored.revision, intent=intent)
                     claim = updated
                 return claim.since + lifecycle.RETENTION_SECONDS
             except Conflict:

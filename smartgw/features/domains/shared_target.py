@@ -17,6 +17,7 @@ from smartgw.features.domains.proofs import DomainProof
 from smartgw.features.domains.records import DomainClaim
 from smartgw.state.config_state import ConfigState, LinkedKind, StateChange
 from smartgw.state.effects import Effect
+from smartgw.state.interface import for_any_intent
 
 SHARED_TARGETS: Final = "domain_targets"
 
@@ -86,6 +87,6 @@ SHARED_TARGET_KIND: Final = LinkedKind(
     ),
     # A write must not land after a concurrent request has replaced the app.
     is_exclusive=lambda _old, _new: True,
-    implied=_retired_targets,
+    implied=for_any_intent(_retired_targets),
     effects=_effects,
 )

@@ -68,7 +68,7 @@ class SharedTargetApi(Endpoints, tag="domains"):
             return {target_key(app_id): SharedTarget(app_id, tenant, token, body.enabled)}
 
         await store.sync()
-        committed = await store.commit(plan)
+        committed = await store.commit(plan, call.intent)
         new = self._json(store.state, app_id)
         if committed.change:
             old = self._json(committed.before, app_id)

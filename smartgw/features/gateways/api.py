@@ -130,7 +130,7 @@ class MembershipApi(Endpoints, tag="gateways"):
         if [machine.id for machine in membership.machines] != [self._context.settings.gateway]:
             raise BadBody(("/machines", "must contain only the machine of this gateway"))
         return await self._commit(
-            lambda state: service.first_records(state, membership, body.settings)
+            call, lambda state: service.first_records(state, membership, body.settings)
         )
 
     @endpoint(
@@ -156,8 +156,8 @@ class MembershipApi(Endpoints, tag="gateways"):
                 raise ApiError(404, "unknown_machine", f"no machine is named {machine_id}")
             return {key_of(machine): service.with_report(machine, **body.model_dump())}
 
-        return await self._commit(plan)
+        return await self._commit(call, plan)
 
-    async def _commit(self, plan: ChangePlan) -> Reply:
-        await store_of(self._context).commit(plan)
+    async def _commit(self, call: ApiRequest, plan: ChangePlan) -> Reply:
+        await store_of(self._context).commit(plan, call.intent)
         return Reply(status=204)

@@ -44,7 +44,7 @@ from smartgw.features.gateways.problems import (
 from smartgw.features.gateways.records import key_chain_of
 from smartgw.features.gateways.rotation.api import RotationApi
 from smartgw.features.gateways.rotation.service import RotationService, stalled_rotations
-from smartgw.features.gateways.service import check_installation_names, membership_of
+from smartgw.features.gateways.service import membership_of
 from smartgw.features.hosts.data.extension import KEY_CHAIN
 from smartgw.features.hosts.feature import HostsFeature
 from smartgw.features.hosts.tunnels.feature import TunnelsFeature
@@ -95,8 +95,6 @@ class GatewaysFeature(Feature):
         self._lifecycle = MachineLifecycle(context, tunnels.service.keys)
         self._rotations = RotationService(context, tunnels.service.keys, certificates)
         self._key_links: tuple[KeyLink, ...] = ()
-        if context.store is not None:
-            context.store.checks.append(check_installation_names)
 
     def extend(self, extensions: Extensions) -> None:
         extensions.host_access = InstallationAccess(self.context, self._directory)

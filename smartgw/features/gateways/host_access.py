@@ -22,7 +22,7 @@ from smartgw.features.gateways.local.nats_auth import (
 from smartgw.features.gateways.membership import Membership
 from smartgw.features.gateways.records import NATS_USERS, NO_DOMAIN, Machine, NatsUser
 from smartgw.features.gateways.service import membership_of
-from smartgw.state.interface import StateUnavailable
+from smartgw.state.interface import BY_GATEWAY, StateUnavailable
 from smartgw_hosts.joining.messages import NatsAccess
 from smartgw_hosts.protocol.addresses import format_authority, parse_address
 from smartgw_hosts.protocol.identity import PublicKey
@@ -147,7 +147,7 @@ class InstallationAccess:
             return
         nats_users.registration(store.state, user)  # a rejection must not queue up with the writes
         try:
-            await store.commit(lambda state: nats_users.registration(state, user))
+            await store.commit(lambda state: nats_users.registration(state, user), BY_GATEWAY)
         except StateUnavailable as error:
             raise HandshakeRefused(
                 HandshakeReason.STATE_UNAVAILABLE, f"{error}; try again"

@@ -206,7 +206,7 @@ class JoinApi(Endpoints, tag="gateways"):
             return change
 
         if not _is_admitted(current_membership(store.state), machine):
-            await store.commit(plan)
+            await store.commit(plan, call.intent)
         membership = current_membership(store.state)
         machine = membership.machine(machine.id) or machine
         fields = {

@@ -35,7 +35,7 @@ from smartgw.features.hosts.records import TOKENS, suspended_tokens, token_key
 from smartgw.features.hosts.tokens import EnrollmentToken
 from smartgw.features.hosts.tunnels.keys import KeyTracker
 from smartgw.state.config_state import ConfigState, StateChange
-from smartgw.state.interface import ChangeRefused, Conflict, StateUnavailable
+from smartgw.state.interface import BY_GATEWAY, ChangeRefused, Conflict, StateUnavailable
 from smartgw.state.store import JetStreamStore
 from smartgw.telemetry.readiness import Phase
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
@@ -126,7 +126,8 @@ class MachineLifecycle(BackgroundService):
             change = await asyncio.to_thread(nats_users.revocation, checked, now)
             if change:
                 await store.commit(
-                    lambda state: change if state is checked else nats_users.revocation(state, now)
+                    lambda state: change if state is checked else nats_users.revocation(state, now),
+                    BY_GATEWAY,
                 )
         self._users_checked = version
 
@@ -144,7 +145,9 @@ class MachineLifecycle(BackgroundService):
         if remaining != cluster.locked_out:
             key = CLUSTERS.key(cluster)
             change = {key: replace(cluster, locked_out=remaining)}
-            await store.commit(lambda state: change if state.record(key) == cluster else {})
+            await store.commit(
+                lambda state: change if state.record(key) == cluster else {}, BY_GATEWAY
+            )
 
     async def _advance_others(self, store: JetStreamStore, membership: Membership) -> None:
         now = time.time()
@@ -170,7 +173,7 @@ class MachineLifecycle(BackgroundService):
         if cluster is not None and not cluster.rebalance:
             before = changes.serving_clusters(membership)
             moving = await forecast_moves(store.state, before, before | {cluster.id})
-            await pin_apps(store, moving)
+            await pin_apps(store, moving, BY_GATEWAY)
 
 
 async def _update(
@@ -184,7 +187,7 @@ async def _update(
             return {}
         return change(state, current)
 
-    await store.commit(plan)
+    await store.commit(plan, BY_GATEWAY)
 
 
 def _put(machine: Machine) -> StateChange:

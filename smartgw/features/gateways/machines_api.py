@@ -33,7 +33,7 @@ from smartgw.features.hosts.known_hosts import KnownHosts
 from smartgw.features.hosts.registry.records import HostState
 from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.effects import Effect
-from smartgw.state.interface import ChangeRefused, warn
+from smartgw.state.interface import ChangeRefused, Intent
 from smartgw.telemetry.readiness import Phase
 from smartgw_hosts.protocol.ids import ANY_CLUSTER
 from smartgw_hosts.shell import shell
@@ -161,7 +161,7 @@ class MachinesApi(Endpoints, tag="gateways"):
         owned = [move.app_id for move in moving if move.owner == machine.cluster]
         if owned and body.placement == "pin":
             raise still_owns_apps(machine.cluster, owned, pinned=False)
-        await self._warn_about_local_apps(state, machine)
+        await self._warn_about_local_apps(state, machine, call.intent)
         is_own_machine = machine.id == self._context.settings.gateway
         diverting = False
         if owned and is_own_machine and not body.dry_run:
@@ -173,8 +173,8 @@ class MachinesApi(Endpoints, tag="gateways"):
         if not (body.dry_run or diverting):
             store = store_of(self._context)
             if body.placement == "pin":
-                await pin_apps(store, moving)
-            if (await store.commit(plan)).change:
+                await pin_apps(store, moving, call.intent)
+            if (await store.commit(plan, call.intent)).change:
                 await self._audit(call, "machine.leave", {"placement": body.placement})
         return Reply(
             Departure(machine=machine.id, hands_over_apps=bool(owned), diverting=diverting)
@@ -224,12 +224,14 @@ class MachinesApi(Endpoints, tag="gateways"):
             return change
 
         # The apps come first, because their owners cannot be derived once the cluster is gone.
-        await place_apps(store, takeover)
-        if (await store.commit(plan)).change:
+        await place_apps(store, takeover, call.intent)
+        if (await store.commit(plan, call.intent)).change:
             await self._audit(call, "machine.remove", effects.model_dump(exclude={"apps"}))
         return Reply(effects)
 
-    async def _warn_about_local_apps(self, state: ConfigState, machine: Machine) -> None:
+    async def _warn_about_local_apps(
+        self, state: ConfigState, machine: Machine, intent: Intent
+    ) -> None:
         """Warn about each app of `init --app` that no other host can serve.
 
         The machine's hosts are revoked only when its record is deleted, long after this call.
@@ -264,7 +266,7 @@ class MachinesApi(Endpoints, tag="gateways"):
                 f"app {app_id} loses {lost} when {machine.id} leaves{where}; to serve it "
                 "from another machine, run: " + shell(t"smartgw invite host --app {app_id}{option}")
             )
-            warn(state, Effect(app_key(app_id), "removed", message))
+            intent.warn(state, Effect(app_key(app_id), "removed", message))
 
     def _check_removable(
         self, membership: Membership, names: Set[str], *, must_be_down: Set[str]

@@ -7,13 +7,12 @@ from functools import partial
 from typing import Final
 
 from smartgw.base.wording import pluralize, summarize_names
-from smartgw.features.apps.placement import changing_owner
 from smartgw.features.apps.queries import get_app
 from smartgw.features.apps.records import App, app_key
 from smartgw.features.gateways.clusters.forecast import Move, moves
 from smartgw.features.gateways.takeover import TakeoverPlan
 from smartgw.state.config_state import ConfigState, StateChange
-from smartgw.state.interface import ChangeRefused, StateStore
+from smartgw.state.interface import ChangeRefused, Intent, StateStore
 
 MAX_LISTED_APPS: Final = 20
 _PINS_PER_CHANGE: Final = 500
@@ -28,15 +27,15 @@ async def forecast_moves(state: ConfigState, before: Set[str], after: Set[str]) 
     return await asyncio.to_thread(lambda: moves(sorted(unpinned), before, after))
 
 
-async def pin_apps(store: StateStore, moving: Sequence[Move]) -> None:
+async def pin_apps(store: StateStore, moving: Sequence[Move], intent: Intent) -> None:
     """Pin apps to their current owners.
 
     Raises:
         StateUnavailable: Some apps may not have been pinned. Repeating the call is safe.
     """
-    with changing_owner():
-        for start in range(0, len(moving), _PINS_PER_CHANGE):
-            await store.commit(partial(_pins, moving[start : start + _PINS_PER_CHANGE]))
+    move = replace(intent, moves_apps=True)
+    for start in range(0, len(moving), _PINS_PER_CHANGE):
+        await store.commit(partial(_pins, moving[start : start + _PINS_PER_CHANGE]), move)
 
 
 def _pins(moving: Sequence[Move], state: ConfigState) -> StateChange:
@@ -57,7 +56,7 @@ async def apps_to_place(state: ConfigState, plan: TakeoverPlan) -> list[App]:
     return await asyncio.to_thread(lambda: sorted(apps, key=lambda app: app.app_id))
 
 
-async def place_apps(store: StateStore, plan: TakeoverPlan) -> None:
+async def place_apps(store: StateStore, plan: TakeoverPlan, intent: Intent) -> None:
     """Pin apps to the owners that they must have after a removal.
 
     Raises:
@@ -68,12 +67,12 @@ async def place_apps(store: StateStore, plan: TakeoverPlan) -> None:
         current = filter(None, (get_app(state, app.app_id) for app in batch))
         return {app_key(app.app_id): plan.placed(app) for app in current}
 
-    with changing_owner():
-        # The second pass is for the apps that were created during a long first pass.
-        for _ in range(2):
-            apps = await apps_to_place(store.state, plan)
-            for start in range(0, len(apps), _PINS_PER_CHANGE):
-                await store.commit(partial(place, apps[start : start + _PINS_PER_CHANGE]))
+    move = replace(intent, moves_apps=True)
+    # The second pass is for the apps that were created during a long first pass.
+    for _ in range(2):
+        apps = await apps_to_place(store.state, plan)
+        for start in range(0, len(apps), _PINS_PER_CHANGE):
+            await store.commit(partial(place, apps[start : start + _PINS_PER_CHANGE]), move)
 
 
 def pinned_to(state: ConfigState, cluster: str) -> list[str]:

@@ -13,6 +13,7 @@ from smartgw.base.codec import OPTIONAL, Codec, UnixSeconds, sorted_pairs
 from smartgw.control.api.models import Id
 from smartgw.features.hosts.records import token_key, unfilled_tokens
 from smartgw.state.config_state import ConfigState, LinkedKind, StateChange
+from smartgw.state.interface import for_any_intent
 from smartgw.state.kinds import Kind, SecretMapper
 from smartgw_hosts.protocol.addresses import format_authority
 from smartgw_hosts.protocol.identity import PublicKey
@@ -336,7 +337,7 @@ CLUSTERS: Final = LinkedKind(
     prefix="clusters",
     model=Cluster,
     key=lambda cluster: f"clusters.{cluster.id}",
-    implied=_revoke_invitations,
+    implied=for_any_intent(_revoke_invitations),
     listed=lambda _: True,
     history="none",
     versioned=False,

@@ -11,7 +11,7 @@ from typing import Final
 
 from smartgw.control.api.responses import ApiError
 from smartgw.control.context import Context
-from smartgw.features.apps.deleted import AppDeletions, was_deleted, without_markers
+from smartgw.features.apps.deleted import AppDeletions, was_deleted
 from smartgw.features.apps.queries import is_unconfigured
 from smartgw.features.apps.records import App, app_key, rules_key
 from smartgw.features.hosts.api.pin import PinApi
@@ -20,7 +20,7 @@ from smartgw.features.hosts.records import (
     tokens_naming,
 )
 from smartgw.state.config_state import ConfigState, StateChange
-from smartgw.state.interface import ChangeRefused, Conflict, StateStore, StateUnavailable
+from smartgw.state.interface import ChangeRefused, Conflict, Intent, StateStore, StateUnavailable
 from smartgw_hosts.tasks import BackgroundService
 
 IDLE_SECONDS: Final = 7 * 86_400.0
@@ -60,9 +60,9 @@ class AppExpiry(BackgroundService):
         for app_id in due[:_MAX_PER_SWEEP]:
             try:
                 if not await self._pins.has_hosts(app_id):
-                    with without_markers():
-                        if (await store.commit(partial(_expire, deletions, app_id))).change:
-                            _log.info("app %a expired, because it no longer has hosts", app_id)
+                    plan = partial(_expire, deletions, app_id)
+                    if (await store.commit(plan, Intent(None, leaves_markers=False))).change:
+                        _log.info("app %a expired, because it no longer has hosts", app_id)
             except (ApiError, ChangeRefused, Conflict) as error:
                 _log.debug("app %a is still needed: %s", app_id, error)
             except StateUnavailable:

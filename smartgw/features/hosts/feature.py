@@ -24,11 +24,6 @@ from smartgw.features.hosts.cache import DiscoveryState, lag_findings
 from smartgw.features.hosts.container_table import Tenancy
 from smartgw.features.hosts.dialed import TunneledHosts
 from smartgw.features.hosts.expiry import AppExpiry
-from smartgw.features.hosts.former_hosts import (
-    check_newer_grants,
-    check_resumed_hosts,
-    warn_about_grants,
-)
 from smartgw.features.hosts.known_hosts import KnownHosts, host_update, pool_settings
 from smartgw.features.hosts.monitor import HostMonitor
 from smartgw.features.hosts.notices import hosts_of, notice_for
@@ -146,16 +141,13 @@ class HostsFeature(Feature):
             *ENROLLMENTS_API.routes(self.context),
         )
 
+    def is_hosted(self, app_id: str) -> bool:
+        """Return whether a host announces an app, or is enrolled to serve it."""
+        return self.known.is_announced(app_id) or app_id in self.trust.enrolled_apps()
+
     async def load(self) -> None:
         context = self.context
         self.registrar.configure()
-        if context.store is not None:
-            context.store.prerequisites.append(self.registrar.invited_apps)
-            context.store.checks.append(check_newer_grants)
-            context.store.checks.append(
-                lambda state, change: check_resumed_hosts(state, change, time.time())
-            )
-            context.store.checks.append(warn_about_grants)
         context.data_plane.handlers.subscribe(topics.HOST_UNREACHABLE, self.known.suspect)
         context.data_plane.handlers.subscribe(topics.WRITE_REFUSED, self._on_write_refused)
         self.known.discovery = Discovery(

@@ -9,9 +9,7 @@ enrollments and join tokens lose its ID. A rollback of the move reverses both.
 
 import json
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Set
-from contextlib import contextmanager
-from contextvars import ContextVar
+from collections.abc import Callable, Iterable, Set
 from dataclasses import dataclass, replace
 from typing import Final
 
@@ -42,7 +40,7 @@ from smartgw.features.hosts.tokens import AGENT_TOKEN_PREFIX, EnrollmentToken
 from smartgw.proxy.auth.api_keys import ApiKey
 from smartgw.state.config_state import ConfigState, Skipped, StateChange
 from smartgw.state.effects import Effect, name_some
-from smartgw.state.interface import ChangeRefused, warn
+from smartgw.state.interface import ChangeRefused, Intent
 from smartgw.state.kinds import Record, describe_key, key_of, kind_at
 from smartgw.state.lookups import BY_APP
 from smartgw_hosts.protocol.enrollment import Enrollment, split_pattern
@@ -51,34 +49,13 @@ MAX_LATER_GRANTS: Final = 100
 """How many grants can be prepared for a deleted app's successor. Any others lose the ID."""
 
 _Grant = Enrollment | EnrollmentToken | ApiKey
-_KEEPS_ACCESS: Final[ContextVar[Callable[[str], bool]]] = ContextVar(
-    "keeps_access", default=lambda _: False
-)
-_UNDONE_AT: Final = ContextVar("undone_at", default=0.0)
 
 
-@contextmanager
-def keeping_access(is_kept: Callable[[str], bool], undone_at: float = 0.0) -> Iterator[None]:
-    """Exempt some apps and grants, by record key, when this block returns an app to its tenant.
-
-    Args:
-        undone_at: For a rollback, the Unix time of the change that it undoes.
-    """
-    token = _KEEPS_ACCESS.set(is_kept)
-    time_token = _UNDONE_AT.set(undone_at)
-    try:
-        yield
-    finally:
-        _UNDONE_AT.reset(time_token)
-        _KEEPS_ACCESS.reset(token)
-
-
-def revoke_former_grants(state: ConfigState, change: StateChange) -> StateChange:
+def revoke_former_grants(state: ConfigState, change: StateChange, intent: Intent) -> StateChange:
     """Remove the apps that get another owner or replace a deleted app from their earlier grants.
 
     A grant that the same change writes is meant for the new app, and is left alone.
     """
-    is_kept = _KEEPS_ACCESS.get()
     # An app ID may itself look like a wildcard, which must not remove that wildcard.
     apps = {
         app.app_id: app for app in change.values() if isinstance(app, App) and "*" not in app.app_id
@@ -88,19 +65,21 @@ def revoke_former_grants(state: ConfigState, change: StateChange) -> StateChange
         app_id: marker
         for app_id in apps
         if (marker := active_marker(state, app_id)) and not marker.staged
-        if app_id in moved or not is_kept(app_key(app_id))
+        if app_id in moved or not intent.keeps_access(app_key(app_id))
     }
 
     def is_revoked(grant: _Grant, app_id: str) -> bool:
         if app_id in moved and not isinstance(grant, ApiKey):
             if app_key(app_id) not in state.records:
                 return True
-            return not _can_be_suspended(grant) and not _predates_undone_change(state, grant)
+            return not _can_be_suspended(grant) and not _predates_undone_change(
+                state, grant, intent
+            )
         if (marker := replaced.get(app_id)) is None:
             return False
         if isinstance(grant, EnrollmentToken) and grant.token_id.startswith(AGENT_TOKEN_PREFIX):
             return False  # its gateway would create it again, and all agents would have to enroll
-        if key_of(grant) in marker.later_grants or is_kept(key_of(grant)):
+        if key_of(grant) in marker.later_grants or intent.keeps_access(key_of(grant)):
             return False
         return _reaches(grant, marker.tenant) or _reaches(grant, apps[app_id].effective_tenant)
 
@@ -114,13 +93,13 @@ def _can_be_suspended(grant: _Grant) -> bool:
     return len(grant.apps) == 1 and ("*" not in grant.apps[0] or grant.app_id is not None)
 
 
-def _predates_undone_change(state: ConfigState, grant: _Grant) -> bool:
+def _predates_undone_change(state: ConfigState, grant: _Grant, intent: Intent) -> bool:
     """Return whether a grant is older than the move that is being undone, and was left alone by it.
 
     This applies to the platform's hosts, which keep serving an app that it hands to a tenant.
     """
     stored = state.stored(key_of(grant))
-    return stored is not None and stored.time < _UNDONE_AT.get()
+    return stored is not None and stored.time < intent.undone_at
 
 
 @dataclass(frozen=True, slots=True)
@@ -190,16 +169,16 @@ def _has_room(marker: DeletedApp, grant: _Grant) -> bool:
     return len(marker.later_grants) < limit
 
 
-def warn_about_grants(state: ConfigState, change: StateChange) -> None:
+def warn_about_grants(state: ConfigState, change: StateChange, intent: Intent) -> None:
     """Tell the author of a change which grants stop working, because it deletes or reuses apps."""
-    for key, after in revoke_former_grants(state, change).items():
+    for key, after in revoke_former_grants(state, change, intent).items():
         before = state.record(key)
         assert isinstance(before, _Grant)
         is_revoked_key = isinstance(after, ApiKey) and after.revoked is not None
         kept = after.apps if isinstance(after, _Grant) and not is_revoked_key else ()
         lost = name_some(set(before.apps).difference(kept))
         message = f"{describe_key(key)} was for the former app {lost}, and does not carry over"
-        warn(state, Effect(key, "revoked", message))
+        intent.warn(state, Effect(key, "revoked", message))
     deleted = {
         app.app_id: app
         for key, after in change.items()
@@ -219,7 +198,7 @@ def warn_about_grants(state: ConfigState, change: StateChange) -> None:
             f"access to app {app_id} ends for {name_some(map(describe_key, keys))}; a rollback "
             f"restores it, but creating a new app named {app_id} revokes it for good"
         )
-        warn(state, Effect(min(keys), "revoked", message))
+        intent.warn(state, Effect(min(keys), "revoked", message))
 
 
 def has_grants(state: ConfigState, app: App) -> bool:
@@ -312,7 +291,7 @@ def _moves(state: ConfigState, app: App) -> bool:
     return marker is not None and marker.tenant != app.effective_tenant
 
 
-def stop_app_tokens(state: ConfigState, change: StateChange) -> StateChange:
+def stop_app_tokens(state: ConfigState, change: StateChange, intent: Intent) -> StateChange:
     """Suspend the tokens of the apps that a change deletes or moves to another tenant.
 
     Otherwise the former owner's hosts would receive the requests of the next owner.
@@ -330,12 +309,14 @@ def stop_app_tokens(state: ConfigState, change: StateChange) -> StateChange:
         is_deleted = change[app_key(app_id)] is None
         if token.app_id is None and (is_deleted or key in change):
             continue  # the platform's tokens outlast a deletion, and may be meant for the new owner
-        if is_deleted or not _predates_undone_change(state, token):
+        if is_deleted or not _predates_undone_change(state, token, intent):
             stopped[key] = None if key in change else replace(token, suspended_for=lost[app_id])
     return stopped
 
 
-def resume_app_tokens(state: ConfigState, change: StateChange) -> dict[str, EnrollmentToken | None]:
+def resume_app_tokens(
+    state: ConfigState, change: StateChange, intent: Intent
+) -> dict[str, EnrollmentToken | None]:
     """Resume the suspended tokens of the apps that a rollback restores or moves back.
 
     A new app revokes them, and so does any other move back to their tenant.
@@ -354,18 +335,24 @@ def resume_app_tokens(state: ConfigState, change: StateChange) -> dict[str, Enro
         if (key := token_key(token.token_id)) in change:
             continue
         if app := created.get(token.apps[0]):
-            is_resumed = _is_restored(state, app) and token.suspended_for == app.effective_tenant
+            is_resumed = (
+                _is_restored(state, app, intent) and token.suspended_for == app.effective_tenant
+            )
         elif (app := moved.get(token.apps[0])) and token.suspended_for == app.effective_tenant:
-            is_resumed = _KEEPS_ACCESS.get()(app_key(app.app_id))
+            is_resumed = intent.keeps_access(app_key(app.app_id))
         else:
             continue
         tokens[key] = replace(token, suspended_for=None) if is_resumed else None
     return tokens
 
 
-def check_resumed_hosts(state: ConfigState, change: StateChange, now: float) -> None:
+def check_resumed_hosts(
+    state: ConfigState, change: StateChange, intent: Intent, now: float
+) -> None:
     """Raise QuotaExceeded if a rollback brings back more hosts than their tenant has room for."""
-    resumed = {key: token for key, token in resume_app_tokens(state, change).items() if token}
+    resumed = {
+        key: token for key, token in resume_app_tokens(state, change, intent).items() if token
+    }
     if not resumed:
         return
     after, _ = state.with_change({**change, **resumed})
@@ -374,11 +361,11 @@ def check_resumed_hosts(state: ConfigState, change: StateChange, now: float) -> 
         usage = reserved_hosts(state, tenant, now)
         needed = reserved_hosts(after, tenant, now)
         is_exceeded = needed > max(usage, limits.limit(Quota.HOSTS))
-        if is_exceeded and Quota.HOSTS in enforced_quotas(limits):
+        if is_exceeded and Quota.HOSTS in enforced_quotas(limits, intent):
             raise QuotaExceeded(limits, Quota.HOSTS, usage=usage, needed=needed)
 
 
-def check_newer_grants(state: ConfigState, change: StateChange) -> None:
+def check_newer_grants(state: ConfigState, change: StateChange, intent: Intent) -> None:
     """Raise ChangeRefused if a new app may inherit a grant that this version cannot revoke."""
     for app_id, app in _created_apps(state, change).items():
         if has_newer_marker(state, app_id):
@@ -387,7 +374,7 @@ def check_newer_grants(state: ConfigState, change: StateChange) -> None:
                 f"the app {app_id} was deleted by a newer version; upgrade this gateway before you "
                 "use the ID again",
             )
-        if not was_deleted(state, app_id) or _is_restored(state, app):
+        if not was_deleted(state, app_id) or _is_restored(state, app, intent):
             continue
         quoted = json.dumps(app_id, ensure_ascii=False).encode()
         for key in state.unreadable:
@@ -406,12 +393,12 @@ def _created_apps(state: ConfigState, change: StateChange) -> dict[str, App]:
     return {app.app_id: app for app in added if isinstance(app, App)}
 
 
-def _is_restored(state: ConfigState, app: App) -> bool:
+def _is_restored(state: ConfigState, app: App, intent: Intent) -> bool:
     """Return whether writing an app undoes its deletion."""
     marker = active_marker(state, app.app_id)
     if marker is None or marker.staged or marker.tenant != app.effective_tenant:
         return False
-    return _KEEPS_ACCESS.get()(app_key(app.app_id))
+    return intent.keeps_access(app_key(app.app_id))
 
 
 def _loses_hosts(before: App, after: object) -> bool:

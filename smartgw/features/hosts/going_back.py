@@ -9,7 +9,7 @@ from smartgw.features.hosts.tokens import EnrollmentToken
 from smartgw.state.config_state import ConfigState, GoingBack, Kept
 from smartgw.state.effects import Effect
 from smartgw.state.going_back import keep_credential
-from smartgw.state.interface import warn
+from smartgw.state.interface import Intent
 from smartgw.state.kinds import key_of
 from smartgw_hosts.protocol.enrollment import Enrollment
 
@@ -24,7 +24,7 @@ def keep_enrollment(back: GoingBack, key: str) -> Iterator[Kept]:
 
 
 def enrollment_to_store(
-    state: ConfigState, requested: Enrollment, *, sets_expiry: bool, now: float
+    state: ConfigState, requested: Enrollment, intent: Intent, *, sets_expiry: bool, now: float
 ) -> Enrollment:
     """Return what a PUT or a change stores, so that repeating it trusts no key again.
 
@@ -40,13 +40,13 @@ def enrollment_to_store(
             f"host {current.host_id} stays revoked; to trust its key again, use smartgw hosts "
             "enroll, or delete the enrollment first"
         )
-        warn(state, Effect(key, "ineffective", message))
+        intent.warn(state, Effect(key, "ineffective", message))
         return current
     if not sets_expiry and current.expires is not None and current.expires <= now:
         message = (
             f"the enrollment of host {current.host_id} stays expired; to renew it, set expires"
         )
-        warn(state, Effect(key, "ineffective", message))
+        intent.warn(state, Effect(key, "ineffective", message))
         return replace(requested, expires=current.expires)
     return requested
 

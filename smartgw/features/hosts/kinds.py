@@ -47,6 +47,7 @@ from smartgw.features.hosts.tokens import (
 from smartgw.state.config_state import ConfigState, Draft, Entry, LinkedKind, StateChange, record_of
 from smartgw.state.credentials import Digest, StoredCreator
 from smartgw.state.effects import Effect, name_some
+from smartgw.state.interface import Intent
 from smartgw.state.kinds import Credential, Kind
 from smartgw.state.lookups import BY_APP, BY_TENANT
 from smartgw_hosts.protocol.enrollment import Enrollment, split_pattern
@@ -64,12 +65,12 @@ def _credential(token: EnrollmentToken) -> Credential:
     )
 
 
-def _implied(state: ConfigState, change: StateChange) -> StateChange:
+def _implied(state: ConfigState, change: StateChange, intent: Intent) -> StateChange:
     return {
         **record_later_grants(state, change),
-        **resume_app_tokens(state, change),
-        **revoke_former_grants(state, change),
-        **stop_app_tokens(state, change),
+        **resume_app_tokens(state, change, intent),
+        **revoke_former_grants(state, change, intent),
+        **stop_app_tokens(state, change, intent),
     }
 
 

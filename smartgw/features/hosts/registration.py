@@ -73,13 +73,13 @@ from smartgw.settings.gateway import Settings
 from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.effects import Effect
 from smartgw.state.interface import (
+    BY_GATEWAY,
     ChangeRefused,
     Conflict,
+    Intent,
     NameTaken,
     StateStore,
     StateUnavailable,
-    warn,
-    without_authorship,
 )
 from smartgw.state.service import reserved_names
 from smartgw.telemetry.problem import Finding, Subject, SubjectKind
@@ -375,7 +375,7 @@ class Registrar(BackgroundService):
         self._is_stopped = True
         await super().stop()
 
-    def invited_apps(self, state: ConfigState, change: StateChange) -> StateChange:
+    def invited_apps(self, state: ConfigState, change: StateChange, intent: Intent) -> StateChange:
         """Return the app records to store along with a change that creates join tokens.
 
         The store calls this for a change before writing it. An app that cannot be registered causes
@@ -395,7 +395,9 @@ class Registrar(BackgroundService):
                 if refusal is None:
                     invited[app_key(app_id)] = App(app_id)
                 else:
-                    warn(state, Effect(app_key(app_id), "ineffective", refusal.message(app_id)))
+                    intent.warn(
+                        state, Effect(app_key(app_id), "ineffective", refusal.message(app_id))
+                    )
         return invited
 
     # ---- what hosts announce ----
@@ -589,9 +591,7 @@ class Registrar(BackgroundService):
         self._needs_round = True
         is_running = self._task is not None and not self._task.done()
         if not is_running and not self._is_stopped:
-            # The task must not attribute its writes to the API caller whose change has woken it.
-            with without_authorship():
-                self._task = asyncio.create_task(self._run(), name="register apps")
+            self._task = asyncio.create_task(self._run(), name="register apps")
 
     async def _run(self) -> None:
         """Run rounds until none is requested."""
@@ -658,16 +658,16 @@ class Registrar(BackgroundService):
         """Evict excess markers of deleted apps, but first protect those that hosts announce."""
         with suppress(*_WRITE_ERRORS):  # retried with the next change
             if self._plan_marker_protection(store.state):
-                await store.commit(self._plan_marker_protection)
+                await store.commit(self._plan_marker_protection, BY_GATEWAY)
                 self._needs_round = True  # to protect the next batch, or else to evict
             elif self._has_excess_markers():
-                await store.commit(_plan_marker_eviction)
+                await store.commit(_plan_marker_eviction, BY_GATEWAY)
 
     async def _attach_policy(self, store: StateStore, app_id: str, host: HostRecord) -> None:
         """Give an existing app without a policy the one that its host requires."""
         plan = partial(_plan_policy, app_id, host, self._required_policy(host))
         try:
-            committed = await store.commit(plan)
+            committed = await store.commit(plan, BY_GATEWAY)
             if committed.change:
                 _log.info("host %s attached policy %s to app %a", host.host_id, host.policy, app_id)
         except _WRITE_ERRORS as error:
@@ -776,7 +776,7 @@ class Registrar(BackgroundService):
         try:
             # Try the plan locally first, which raises most refusals without a round trip.
             self._plan_new_apps(apps, rules, store.state)
-            committed = await store.commit(partial(self._plan_new_apps, apps, rules))
+            committed = await store.commit(partial(self._plan_new_apps, apps, rules), BY_GATEWAY)
         except _WRITE_ERRORS as error:
             affects_every_app = len(apps) == 1 or isinstance(error, StateUnavailable)
             for app in apps:

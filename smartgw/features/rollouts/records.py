@@ -187,7 +187,7 @@ KINDS: Final = (
         listed=lambda _: True,
         versioned=False,
         remote_keys=lambda state, tenants: keys_for(state, tenants),
-        implied=lambda state, change: _rollouts_of_deleted_tenants(state, change),
+        implied=lambda state, change, _: _rollouts_of_deleted_tenants(state, change),
     ),
 )
 

@@ -36,7 +36,6 @@ from smartgw.features.apps.queries import (
     routing_update,
 )
 from smartgw.features.apps.records import PLATFORM, app_key, rules_key
-from smartgw.features.hosts.former_hosts import keeping_access
 from smartgw.features.rollouts.data.extension import CANARIES
 from smartgw.features.rollouts.data.traffic import VariantCount, total
 from smartgw.features.rollouts.edits import edit_piece
@@ -60,22 +59,19 @@ from smartgw.features.rollouts.records import (
     stored_pieces,
 )
 from smartgw.features.rollouts.reports import ReportTracker, report_seconds
-from smartgw.features.rollouts.settings import RolloutsConfig
 from smartgw.features.rollouts.writes import (
     check_later_facts,
-    check_pins,
-    check_required,
-    written_by,
 )
 from smartgw.routing.canary import Canary
 from smartgw.routing.table import AppUpdate, PlatformUpdate
 from smartgw.state.config_state import ConfigState, StateChange, StateDiff
 from smartgw.state.interface import (
-    AUTHORSHIP,
+    BY_GATEWAY,
     Authorship,
     ChangeOwners,
     ChangeRefused,
     Conflict,
+    Intent,
     NameTaken,
     RecordVersions,
     StateStore,
@@ -226,7 +222,9 @@ RolloutEvents = Callable[[RolloutMachine, Rollout], None]
 """A callback that feeds events to a rollout's state machine."""
 
 
-async def advance(durable: StateStore, rollout_id: str, events: RolloutEvents) -> Rollout | None:
+async def advance(
+    durable: StateStore, rollout_id: str, events: RolloutEvents, intent: Intent
+) -> Rollout | None:
     """Apply events to a rollout, store the result, and return it (None if it is missing).
 
     A rollout that is no longer authorized is rolled back instead of starting its next wave. The
@@ -251,7 +249,7 @@ async def advance(durable: StateStore, rollout_id: str, events: RolloutEvents) -
             return rollout
         rollout = rollout.model_copy(update={"progress": machine.progress})
         with contextlib.suppress(Conflict):
-            await durable.write(rollout.piece(), stored.revision)
+            await durable.write(rollout.piece(), stored.revision, intent=intent)
             return rollout
         await durable.sync()
 
@@ -268,7 +266,7 @@ async def reauthorize(durable: StateStore, rollout_id: str) -> None:
         if active and (reason := _rejection_reason(durable, rollout)):
             machine.roll_back(reason)
 
-    await advance(durable, rollout_id, check)
+    await advance(durable, rollout_id, check, BY_GATEWAY)
 
 
 async def finish(durable: StateStore, rollout: Rollout, pinned: Pinned, gateway: str) -> bool:
@@ -315,7 +313,7 @@ async def _abandon_storing(
         if current == rollout:
             event(machine, f"its records could not be stored: {cause}")
 
-    await advance(durable, rollout.id, events)
+    await advance(durable, rollout.id, events, BY_GATEWAY)
 
 
 async def _unpin(
@@ -332,7 +330,7 @@ async def _unpin(
         kept = {} if edit is None else {key_of(edit): edit}
         return {**pieces, **kept, key_of(head): head} if _is_unchanged(desired, rollout) else {}
 
-    return bool((await durable.commit(release)).change)
+    return bool((await durable.commit(release, BY_GATEWAY)).change)
 
 
 async def _store(durable: StateStore, rollout: Rollout, pinned: Pinned, gateway: str) -> int:
@@ -348,8 +346,7 @@ async def _store(durable: StateStore, rollout: Rollout, pinned: Pinned, gateway:
     approvers = "" if rollout.author_tenants else ", ".join(rollout.progress.approved_by)
     summary = f"rollout {rollout.id}" + (f", approved by {approvers}" if approvers else "")
     note = f"{rollout.note} ({summary})" if rollout.note else summary
-    with _as_author(rollout, gateway=gateway, note=note):
-        committed = await durable.commit(plan)
+    committed = await durable.commit(plan, _as_author(rollout, gateway=gateway, note=note))
     # If nothing changed, a previous leader already stored the change, so use the generation of the
     # last record written.
     last = None if committed.change else committed.before.stored([*pinned.change][-1])
@@ -382,8 +379,7 @@ async def _keep_revocations(
 
     note = f"the revocations of rollout {rollout.id}, which was rolled back"
     try:
-        with _as_author(rollout, gateway=gateway, note=note):
-            committed = await durable.commit(plan)
+        committed = await durable.commit(plan, _as_author(rollout, gateway=gateway, note=note))
     except (ChangeRefused, Conflict, NameTaken) as error:
         # Its author may have lost the permission to change these records.
         return 0, [remains.dropped, f"{REVOCATIONS}were restored: {error}"]
@@ -409,28 +405,20 @@ def _rejection_reason(durable: StateStore, rollout: Rollout) -> str:
         check_later_facts(desired, rollout.id, pinned)
         if not rollout.permissions.can_access(None):
             change = desired.effective_change(pinned.merged_with(desired))
-            with _as_author(rollout):
-                for check in durable.checks:
-                    check(desired, change)
+            durable.rules.check(desired, change, _as_author(rollout))
     except (ChangeRefused, NameTaken) as error:
         return f"its change is no longer allowed: {error}"
     return ""
 
 
-@contextlib.contextmanager
-def _as_author(rollout: Rollout, *, gateway: str = "", note: str = "") -> Iterator[None]:
-    """Authorize and attribute the writes in this block as the rollout's author."""
+def _as_author(rollout: Rollout, *, gateway: str = "", note: str = "") -> Intent:
+    """Return the intent that authorizes and attributes a change as the rollout's author."""
     author = Authorship(
         rollout.author, rollout.request_id, gateway, note, permissions=rollout.permissions
     )
-    author.assigns_managers = True  # managers were assigned when the rollout was created
-    token = AUTHORSHIP.set(author)
-    try:
-        # The grants of deleted apps were revoked at the start, unless this is a rollback.
-        with written_by(rollout.id), keeping_access(lambda _: True):
-            yield
-    finally:
-        AUTHORSHIP.reset(token)
+    # Managers were assigned when the rollout was created. The grants of deleted apps were
+    # revoked then too, unless it is a rollback.
+    return Intent(author, assigns_managers=True, keeps_access=lambda _: True, rollout=rollout.id)
 
 
 def _is_unchanged(desired: ConfigState, rollout: Rollout) -> bool:
@@ -493,7 +481,6 @@ class Rollouts:
             self.lease = LeaderLease(
                 store.requests, state.bucket, state.replicas, self._name, key="rollouts"
             )
-            store.checks += (check_pins, self._check_required)
             self._tasks.append(asyncio.create_task(self._lead(store, self.lease), name="leader"))
 
     async def stop(self) -> None:
@@ -545,11 +532,6 @@ class Rollouts:
         counts = {state.value: states[state] for state in RolloutState if not state.is_terminal}
         yield by_label(
             "smartgw_rollouts", "Rollouts in progress, by state.", "state", counts, kind="gauge"
-        )
-
-    def _check_required(self, desired: ConfigState, change: StateChange) -> None:
-        check_required(
-            desired, change, self._gateway.settings.section(RolloutsConfig).require_rollout
         )
 
     def _record_stage_change(self, before: Rollout | None, rollout: Rollout | None) -> None:
@@ -636,7 +618,7 @@ class Rollouts:
                     if rollout.id == oldest and checked[oldest] != generation:
                         await reauthorize(store, oldest)
                         checked[oldest] = generation
-                    await advance(store, rollout.id, self._feed_events)
+                    await advance(store, rollout.id, self._feed_events, BY_GATEWAY)
             except Exception as error:
                 if isinstance(error, StateUnavailable):
                     self.tracker.interrupt(time.monotonic())

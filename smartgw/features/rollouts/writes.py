@@ -1,8 +1,6 @@
 """Builds the records for a new rollout, and detects conflicting writes."""
 
 from collections.abc import Collection, Iterator
-from contextlib import contextmanager
-from contextvars import ContextVar
 from dataclasses import replace
 from functools import cached_property
 from itertools import product, starmap
@@ -50,21 +48,10 @@ from smartgw.features.rollouts.records import (
 from smartgw.features.tenants.grants import Grant, rewrites_paths, shared_deployments
 from smartgw.routing.app_config import AppState
 from smartgw.state.config_state import ConfigState, StateChange
-from smartgw.state.interface import ChangeRefused, NameTaken
+from smartgw.state.interface import ChangeRefused, Intent, NameTaken
 from smartgw.state.kinds import Record, claims_of, describe_key, key_of, kind_of
 
 _RESERVED_FOR_PLATFORM: Final = 5
-_WRITER: Final[ContextVar[str | None]] = ContextVar("rollout", default=None)
-
-
-@contextmanager
-def written_by(rollout_id: str = "") -> Iterator[None]:
-    """Attribute the writes in this block to a rollout. A new rollout has no ID yet."""
-    token = _WRITER.set(rollout_id)
-    try:
-        yield
-    finally:
-        _WRITER.reset(token)
 
 
 def split(desired: ConfigState, change: StateChange) -> tuple[StateChange, StateChange]:
@@ -151,13 +138,15 @@ def next_id(desired: ConfigState) -> str:
     return f"r-{number}"
 
 
-def initial_records(desired: ConfigState, rollout: Rollout, change: StateChange) -> StateChange:
+def initial_records(
+    desired: ConfigState, rollout: Rollout, change: StateChange, intent: Intent
+) -> StateChange:
     """Return the records that create a rollout. Raises ChangeRefused or NameTaken."""
     new, others = Pinned(change), {other.id for other, _ in active_rollouts(desired)}
     if len(others) >= MAX_ACTIVE:
         message = f"{MAX_ACTIVE} rollouts are already in progress; complete or abort one first"
         raise ChangeRefused("too_many_rollouts", message)
-    check_pins(desired, change)
+    check_pins(desired, change, intent)
     after, _ = desired.with_change(change)
     for other, pinned in _pinning_rollouts(desired):
         for app_id in new.affected_apps(after) & pinned.affected_apps(after):
@@ -190,10 +179,10 @@ def check_rollout_quota(desired: ConfigState, tenants: Collection[str]) -> None:
         raise ChangeRefused("too_many_rollouts", message)
 
 
-def check_pins(desired: ConfigState, change: StateChange) -> None:
+def check_pins(desired: ConfigState, change: StateChange, intent: Intent) -> None:
     """Raise ChangeRefused or NameTaken if a change conflicts with an active rollout."""
     for rollout, pinned in _pinning_rollouts(desired):
-        if rollout.id == _WRITER.get():
+        if rollout.id == intent.rollout:
             continue
         needs = _Dependencies(desired, pinned)
         for key, record in change.items():
@@ -211,9 +200,11 @@ def check_pins(desired: ConfigState, change: StateChange) -> None:
                 raise _pinned_error(app_key(str(app_id)), rollout.id)
 
 
-def check_required(desired: ConfigState, change: StateChange, kinds: Collection[str]) -> None:
+def check_required(
+    desired: ConfigState, change: StateChange, intent: Intent, kinds: Collection[str]
+) -> None:
     """Raise ChangeRefused for a direct write to a kind of record that requires a rollout."""
-    if not kinds or _WRITER.get() is not None:
+    if not kinds or intent.rollout is not None:
         return
     for key, record in change.items():
         kind = "plugins" if app_of_rules_key(key) == PLATFORM else kind_of(key)

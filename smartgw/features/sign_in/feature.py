@@ -25,7 +25,7 @@ from smartgw.features.sign_in.data.topics import CLAIM_CODE, DENIED, SIGN_OUT, S
 from smartgw.proxy.plugins.sign_in import EMAIL
 from smartgw.settings.keys import load_encryptor
 from smartgw.state.config_state import ConfigState, StateChange, StateDiff
-from smartgw.state.interface import ChangeRefused, Conflict, StateUnavailable
+from smartgw.state.interface import BY_GATEWAY, ChangeRefused, Conflict, StateUnavailable
 from smartgw.state.kinds import describe_key
 from smartgw.state.settings import SETTINGS_KEY, SharedSettings, stored_settings
 from smartgw.telemetry.problem import Finding, ProblemType, Severity, Subject
@@ -105,8 +105,6 @@ class SignInFeature(Feature):
         self.context.data_plane.handlers.handle(CLAIM_CODE, self.context.credential_use.claim)
         self.context.data_plane.handlers.handle(SIGN_OUT, self._sign_out)
         self.context.credentials.page.sign_out_checks.append(self._has_link_ended)
-        if self.context.store is not None:
-            self.context.store.checks.append(check_provider)
 
     def apply(self, state: ConfigState, changed: StateDiff) -> None:
         if records := {key: state.get(key, SignOut) for key in changed.of(SIGN_OUTS)}:
@@ -145,7 +143,7 @@ class SignInFeature(Feature):
                 stored = store.state.get(ended.key, SignOut)
                 if stored is not None and stored.ends(ended.latest):
                     return True
-                committed = await store.commit(lambda state: _plan(state, ended))
+                committed = await store.commit(lambda state: _plan(state, ended), BY_GATEWAY)
         except StateUnavailable, ChangeRefused, Conflict, TimeoutError:
             return False
         await self.context.acks.wait(committed.generation, _REPLICATION_SECONDS, tenants=(None,))

@@ -57,7 +57,6 @@ from smartgw.features.tenants.ledger import Ledger, PendingChanges, Reservations
 from smartgw.features.tenants.records import TENANT_CODEC
 from smartgw.state.config_state import ConfigState, StateChange, is_newer
 from smartgw.state.effects import Effect, name_some
-from smartgw.state.interface import warn
 from smartgw.state.kinds import Record, kind_of
 from smartgw.state.settings import stored_settings
 from smartgw_hosts.protocol.ids import check_id
@@ -341,7 +340,9 @@ class TenantsApi(Endpoints, tag="tenants"):
         name = _tenant_id(call)
         store = store_of(self._context)
         await slices.run(self._ledger.catch_up(store.state))
-        commits = await commit_in_batches(store, partial(self._plan_deletion, call, name))
+        commits = await commit_in_batches(
+            store, partial(self._plan_deletion, call, name), call.intent
+        )
         state = commits[0].before
         revoked = sorted(map(str, credentials_of(state, name).values()))
         before = {**tenant_json(state, tenant_in(state, name)), "credentials": revoked}
@@ -361,16 +362,16 @@ class TenantsApi(Endpoints, tag="tenants"):
             raise ApiError(409, "in_use", message)
         if credentials:
             reason = f"the credentials of tenant {name} are revoked"
-            warn(state, revoked_effect(key, reason, credentials.values()))
+            call.intent.warn(state, revoked_effect(key, reason, credentials.values()))
         for kind, keys in groupby(records, kind_of):
             names = name_some(other.removeprefix(f"{kind}.{name}.") for other in keys)
             message = f"the {kind.replace('-', ' ')} of tenant {name} are deleted: {names}"
-            warn(state, Effect(key, "removed", message))
+            call.intent.warn(state, Effect(key, "removed", message))
         remains = None
         if tenant_in(state, name).suspended:
             remains = Tenant(name, suspended=True)
             message = f"tenant {name} stays listed as suspended, so that nobody can act for it"
-            warn(state, Effect(key, "notice", message))
+            call.intent.warn(state, Effect(key, "notice", message))
         return state.effective_change({**without_access(state, name), key: remains})
 
 

@@ -45,26 +45,25 @@ from smartgw.features.tenants.grants import (
 )
 from smartgw.proxy.plugins.python.plugin import PythonPlugin
 from smartgw.state.config_state import ConfigState, StateChange
-from smartgw.state.interface import ChangeRefused, NameTaken, authorship
+from smartgw.state.interface import ChangeRefused, Intent, NameTaken
 from smartgw.state.kinds import HasFile, describe_key
 from smartgw.state.lookups import BY_APP
 
 
-def check_tenant_suspension(desired: ConfigState, change: StateChange) -> None:
+def check_tenant_suspension(desired: ConfigState, change: StateChange, intent: Intent) -> None:
     """Raise TenantSuspended if a tenant token changes a suspended tenant's records.
 
     Platform tokens are exempt. The store runs this check at write time, so it also covers in-flight
     requests, rollouts and multi-tenant tokens.
     """
-    author = authorship()
-    if author is None or author.permissions.tenants is None:
+    if (tenants := intent.permissions.tenants) is None:
         return
     for key, record in change.items():
         versions = [
             candidate for candidate in (desired.record(key), record) if candidate is not None
         ]
         for version in versions:
-            for tenant in author.permissions.tenants.intersection(desired.tenants_of(version)):
+            for tenant in tenants.intersection(desired.tenants_of(version)):
                 if is_tenant_suspended(desired, tenant):
                     raise TenantSuspended(tenant)
 
@@ -79,30 +78,29 @@ class SelfService:
         self._is_hosted = is_hosted
         self._has_file = has_file
 
-    def check(self, desired: ConfigState, change: StateChange) -> None:
+    def check(self, desired: ConfigState, change: StateChange, intent: Intent) -> None:
         """Raise ChangeRefused or NameTaken if the author may not make a change."""
-        check_grants(desired, change)
-        author = authorship()
-        if author is None or author.permissions.can_access(None):
+        check_grants(desired, change, intent)
+        if intent.permissions.can_access(None):
             return
         after, _ = desired.with_change(change)
         names: set[str] = set()
         for key, record in change.items():
             if isinstance(record, App):
                 tenant = tenant_in(desired, record.effective_tenant)
-                if not manages(author.permissions, record.app_id):
+                if not manages(intent.permissions, record.app_id):
                     check_hostnames(desired, record, tenant, tenant.hostnames or 0)
                 added = providers_of(record) - providers_of(desired.record(key))
                 _check_https(key, {provider.url for provider in added})
                 names |= _new_names(desired, record)
             elif isinstance(record, RulesHead):
-                if not author.permissions.can_access(app_tenant(after, record.app_id)):
+                if not intent.permissions.can_access(app_tenant(after, record.app_id)):
                     raise UnknownApp(record.app_id)
                 old, new = get_rules(desired, record.app_id), get_rules(after, record.app_id)
                 tenant = tenant_in(after, app_tenant(after, record.app_id) or DEFAULT_TENANT)
                 self._check_python(tenant, key, old, new)
                 _check_urls(
-                    key, old, new, allow_services=manages(author.permissions, record.app_id)
+                    key, old, new, allow_services=manages(intent.permissions, record.app_id)
                 )
             elif isinstance(record, Policy):
                 # Only the author is checked, so a tenant can attach what the operator wrote for it.
@@ -112,7 +110,7 @@ class SelfService:
                 _check_urls(key, old, record.content, allow_services=False)
         _check_deletions(after, change)
         # The platform may have prepared hosts or catalogs for an app that has no record yet.
-        if names and not author.permissions.can_access(DEFAULT_TENANT):
+        if names and not intent.permissions.can_access(DEFAULT_TENANT):
             used = (name for name in names if self._is_hosted(name) or _is_reserved(desired, name))
             for name in sorted(used):
                 app = change.get(app_key(name))

@@ -29,7 +29,7 @@ from smartgw.features.apps.records import (
 from smartgw.features.tenants.ledger import Ledger, PendingChanges, Reservations, tenants_touched
 from smartgw.proxy.plugins.registry import PLUGINS
 from smartgw.state.config_state import ConfigState, StateChange
-from smartgw.state.interface import ChangeRefused
+from smartgw.state.interface import ChangeRefused, Intent
 from smartgw.state.kinds import describe_key, kind_of
 
 _MAX_USERS_IN_MESSAGE = 5
@@ -52,7 +52,7 @@ class Entitlements:
         self._pending = pending
         self._ledger = ledger
 
-    def check(self, desired: ConfigState, change: StateChange) -> None:
+    def check(self, desired: ConfigState, change: StateChange, intent: Intent) -> None:
         """Raise ChangeRefused if a change exceeds any tenant's quotas or entitlements."""
         apps_with_new_rules: set[str] = set()
         grown_secrets: set[str] = set()
@@ -83,7 +83,7 @@ class Entitlements:
         # Skip tenant records, because they add no usage and a change can contain a thousand of
         # them.
         counted = {key: record for key, record in change.items() if kind_of(key) != TENANTS}
-        self._check_quotas(desired, change, tenants_touched(desired, counted))
+        self._check_quotas(desired, change, tenants_touched(desired, counted), intent)
         for app_id in sorted(apps_with_new_rules):
             tenant_id = app_tenant(after, app_id)
             _check_rules(after, tenant_id, rules_key(app_id), get_rules(after, app_id))
@@ -97,14 +97,16 @@ class Entitlements:
         ):
             _check_expansion(after, app_id)
 
-    def _check_quotas(self, desired: ConfigState, change: StateChange, names: set[str]) -> None:
+    def _check_quotas(
+        self, desired: ConfigState, change: StateChange, names: set[str], intent: Intent
+    ) -> None:
         tenants = (_tenant_after(desired, change, name) for name in sorted(names))
-        if not (limited := [*filter(enforced_quotas, tenants)]):
+        if not (limited := [each for each in tenants if enforced_quotas(each, intent)]):
             return
         deltas = self._ledger.deltas(desired, change)
         reservations = Reservations(self._ledger, self._pending, desired, change)
         for tenant in limited:
-            name, enforced = tenant.tenant, enforced_quotas(tenant)
+            name, enforced = tenant.tenant, enforced_quotas(tenant, intent)
             growth = self._ledger.growth(desired, name, deltas[name], reservations.of(name))
             for quota, before, after in growth:
                 if quota in enforced and after > tenant.limit(quota):

@@ -20,12 +20,8 @@ from smartgw.features.hosts.container_table import Tenancy
 from smartgw.features.hosts.feature import HostsFeature
 from smartgw.features.hosts.records import token_tenant, tokens_of_tenant
 from smartgw.features.hosts.tokens import EnrollmentToken
-from smartgw.features.hosts.trust import EnrollmentRegistry
 from smartgw.features.tenants.admission import TenantAdmission
 from smartgw.features.tenants.api import SecretsApi, TenantsApi
-from smartgw.features.tenants.checks import SelfService, check_tenant_suspension
-from smartgw.features.tenants.deletion import check_tenant_deletion, check_tenant_reuse
-from smartgw.features.tenants.entitlements import Entitlements
 from smartgw.features.tenants.ledger import Ledger, PendingChanges
 from smartgw.features.tenants.memory import Capacity, MemoryBudget, size_finding
 from smartgw.features.tenants.names_api import NamesApi
@@ -34,8 +30,8 @@ from smartgw.features.tenants.problems import CONFIG_LARGE
 from smartgw.proxy.auth.api_keys import ApiKey
 from smartgw.routing.grants import host_grant
 from smartgw.state.config_state import ConfigState, StateChange, StateDiff
-from smartgw.state.interface import ChangeCheck, PreparationStep, authorship
-from smartgw.state.kinds import HasFile, Record, kind_at
+from smartgw.state.interface import Intent, PreparationStep
+from smartgw.state.kinds import Record, kind_at
 from smartgw.telemetry.problem import Finding
 from smartgw.transport.memory_limit import memory_limit
 from smartgw_hosts.tasks import cancel_and_wait
@@ -128,20 +124,6 @@ class TenantsFeature(Feature):
         overview = TenantOverviewApi(self.context)
         return (*tenants.routes(), *overview.routes(), *secrets.routes(), *names.routes())
 
-    async def load(self) -> None:
-        context = self.context
-        if context.store is not None:
-            checks = tenant_checks(
-                self._hosts.known.is_announced,
-                self._hosts.trust,
-                context.applier.has_file,
-                self._pending_changes,
-                self.ledger,
-            )
-            # These run first, so that a forbidden change is refused before it is examined further.
-            context.store.checks[:0] = (*checks, self.memory.check)
-            context.store.preparations[:0] = self._preparation, self._memory_preparation
-
     def apply(self, state: ConfigState, changed: StateDiff) -> None:
         if (store := self.context.store) is None or self._is_counting:
             return
@@ -179,47 +161,25 @@ class TenantsFeature(Feature):
             counted = store.state
             await slices.run(self.ledger.catch_up(counted))
 
-    def _preparation(self, state: ConfigState, _: StateChange) -> PreparationStep | None:
+    def ledger_preparation(self, state: ConfigState, *_: object) -> PreparationStep | None:
         """Make a write wait for the ledger, which its check would otherwise finish in one step."""
         return (lambda: slices.run(self.ledger.catch_up(state))) if self._is_counting else None
 
-    def _memory_preparation(
-        self, state: ConfigState, change: StateChange
+    def memory_preparation(
+        self, state: ConfigState, change: StateChange, intent: Intent
     ) -> PreparationStep | None:
         """Refuse rules that are too large before the next step loads them to check them."""
         if not needs_preparation(state, change):
             return None
-        return lambda: self.memory.check_in_slices(state, change)
+        return lambda: self.memory.check_in_slices(state, change, intent)
 
 
-def tenant_checks(
-    is_announced: Callable[[str], bool],
-    trust: EnrollmentRegistry,
-    has_file: HasFile,
-    pending: PendingChanges,
-    ledger: Ledger,
-) -> tuple[ChangeCheck, ...]:
-    """Return the tenant checks that run on every write."""
-
-    def is_hosted(app_id: str) -> bool:
-        return is_announced(app_id) or app_id in trust.enrolled_apps()
-
-    return (
-        check_tenant_suspension,
-        SelfService(is_hosted, has_file).check,
-        Entitlements(pending, ledger).check,
-        check_tenant_deletion,
-        check_tenant_reuse,
-        record_affected_tenants,
-    )
-
-
-def record_affected_tenants(desired: ConfigState, change: StateChange) -> None:
+def record_affected_tenants(desired: ConfigState, change: StateChange, intent: Intent) -> None:
     """Record the tenants and apps that a write affects.
 
     The API waits only for these tenants' gateways, and shows the change only to these tenants.
     """
-    if (author := authorship()) is None:
+    if (author := intent.author) is None:
         return
     for key, record in change.items():
         kind = kind_at(key)

@@ -9,7 +9,7 @@ import math
 from collections.abc import Mapping
 
 from smartgw.base.hostnames import hostname_key, is_wildcard
-from smartgw.base.permissions import DEFAULT_TENANT, UNRESTRICTED, Permissions
+from smartgw.base.permissions import DEFAULT_TENANT, Permissions
 from smartgw.features.apps.holders import LABEL_PREFIX, SITE_PREFIX, is_controller_app
 from smartgw.features.apps.parsed import readable_rules
 from smartgw.features.apps.queries import (
@@ -28,7 +28,7 @@ from smartgw.routing.access_config import LlmConfig
 from smartgw.routing.app_config import AppState
 from smartgw.routing.model_catalog import ModelCatalog
 from smartgw.state.config_state import ConfigState, StateChange
-from smartgw.state.interface import ChangeRefused, NameTaken, authorship
+from smartgw.state.interface import ChangeRefused, Intent, NameTaken
 from smartgw_hosts.tunnel.inventory import BACKEND_PREFIX
 
 Grant = tuple[str, str, str]
@@ -50,10 +50,9 @@ class UnknownApp(ChangeRefused):
         super().__init__("unknown_app", f"app {app_id} not found")
 
 
-def check_grants(desired: ConfigState, change: StateChange) -> None:
+def check_grants(desired: ConfigState, change: StateChange, intent: Intent) -> None:
     """Raise ChangeRefused or NameTaken if a change takes another tenant's name or model."""
-    author = authorship()
-    permissions = UNRESTRICTED if author is None else author.permissions
+    permissions = intent.permissions
     apps_with_hostnames: list[App] = []
     catalogs: set[str] = set()
     for key, record in change.items():
@@ -66,7 +65,7 @@ def check_grants(desired: ConfigState, change: StateChange) -> None:
                 _check_controller_id(old, record)
                 _check_controller_labels(old, record)
         if isinstance(record, DomainClaim):
-            _check_claim(desired, record, permissions, in_background=author is None)
+            _check_claim(desired, record, permissions, in_background=intent.author is None)
         elif isinstance(record, App):
             if record.hostnames:
                 apps_with_hostnames.append(record)

@@ -20,7 +20,7 @@ from smartgw.features.tenants.ledger import NO_TENANT, Account, Ledger, PendingC
 from smartgw.features.tenants.problems import CONFIG_LARGE
 from smartgw.features.tenants.restricting import only_restricts
 from smartgw.state.config_state import ConfigState, StateChange
-from smartgw.state.interface import ChangeRefused, authorship
+from smartgw.state.interface import ChangeRefused, Intent
 from smartgw.state.kinds import Record, kind_for
 from smartgw.telemetry.problem import Finding
 
@@ -50,17 +50,19 @@ class MemoryBudget:
         """Return the bytes by which the configuration can still grow."""
         return max(0, self._smallest().size - self._ledger.total_memory)
 
-    def check(self, state: ConfigState, change: StateChange) -> None:
+    def check(self, state: ConfigState, change: StateChange, intent: Intent) -> None:
         """Raise ChangeRefused if a change would not fit, unless it only restricts access."""
-        for _ in self._checking(state, change):
+        for _ in self._checking(state, change, intent):
             pass
 
-    async def check_in_slices(self, state: ConfigState, change: StateChange) -> None:
+    async def check_in_slices(
+        self, state: ConfigState, change: StateChange, intent: Intent
+    ) -> None:
         """Like `check`, for a change that may affect many rules documents."""
-        await slices.run(self._checking(state, change))
+        await slices.run(self._checking(state, change, intent))
 
-    def _checking(self, state: ConfigState, change: StateChange) -> Iterator[None]:
-        if not any(_can_grow(state.record(key), record) for key, record in change.items()):
+    def _checking(self, state: ConfigState, change: StateChange, intent: Intent) -> Iterator[None]:
+        if not any(_can_grow(state.record(key), record, intent) for key, record in change.items()):
             return
         deltas: defaultdict[str, Account] = defaultdict(Counter)
         yield from self._ledger.catch_up(state)
@@ -68,12 +70,12 @@ class MemoryBudget:
         for record in change.values():
             if isinstance(record, Tenant):
                 deltas.setdefault(record.tenant, Counter())
-        refusal = self._refusal(state, change, deltas)
-        if refusal and not only_restricts(state, change, by_platform=_is_by_platform()):
+        refusal = self._refusal(state, change, deltas, intent)
+        if refusal and not only_restricts(state, change, by_platform=_is_by_platform(intent)):
             raise refusal
 
     def _refusal(
-        self, state: ConfigState, change: StateChange, deltas: Mapping[str, Account]
+        self, state: ConfigState, change: StateChange, deltas: Mapping[str, Account], intent: Intent
     ) -> ChangeRefused | None:
         growth = 0
         reservations = Reservations(self._ledger, self._pending, state, change)
@@ -83,7 +85,7 @@ class MemoryBudget:
             new = record if isinstance(record, Tenant) else Tenant(name)
             before, after = self._ledger.memory_with(state, name, delta)
             growth += after.in_use(new.suspended) - before.in_use(old.suspended)
-            is_limited = name != NO_TENANT and Quota.MEMORY_BYTES in enforced_quotas(new)
+            is_limited = name != NO_TENANT and Quota.MEMORY_BYTES in enforced_quotas(new, intent)
             if is_limited and after.total > before.total:
                 reserved = reservations.of(name)[Quota.MEMORY_BYTES]
                 usage, needed = before.total + reserved, after.total + reserved
@@ -91,26 +93,25 @@ class MemoryBudget:
                     return QuotaExceeded(new, Quota.MEMORY_BYTES, usage=usage, needed=needed)
         if growth <= self.free():
             return None
-        return _does_not_fit(growth, self._ledger.total_memory, self._smallest())
+        return _does_not_fit(growth, self._ledger.total_memory, self._smallest(), intent)
 
 
-def _can_grow(old: Record | None, new: Record | None) -> bool:
+def _can_grow(old: Record | None, new: Record | None, intent: Intent) -> bool:
     """Return False for deletions, and for what gateways and operators need to keep working."""
     if isinstance(new, Tenant):
         return isinstance(old, Tenant) and old.suspended and not new.suspended
     if isinstance(new, ZoneHead):
-        return authorship() is not None
+        return intent.author is not None
     # API tokens have the quota of remote gateways, and it may take a new one to make room.
     return new is not None and kind_for(new).quota not in (None, Quota.REMOTE_GATEWAYS)
 
 
-def _is_by_platform() -> bool:
-    author = authorship()
-    return author is not None and author.permissions.can_access(None)
+def _is_by_platform(intent: Intent) -> bool:
+    return intent.author is not None and intent.permissions.can_access(None)
 
 
-def _does_not_fit(growth: int, used: int, capacity: Capacity) -> ChangeRefused:
-    if _is_by_platform():
+def _does_not_fit(growth: int, used: int, capacity: Capacity, intent: Intent) -> ChangeRefused:
+    if _is_by_platform(intent):
         message = (
             f"The change needs {_size(growth)} of memory, but the configuration already takes "
             f"{_size(used)} of the {_size(capacity.size)} that gateway {capacity.gateway} has for "

@@ -41,6 +41,7 @@ from smartgw.state.config_state import (
     record_of,
 )
 from smartgw.state.effects import Effect, name_some
+from smartgw.state.interface import for_any_intent
 from smartgw.state.lookups import BY_TENANT
 
 TENANT_CODEC: Final = Codec(Tenant)
@@ -125,7 +126,7 @@ KINDS: Final = (
         model=Tenant,
         version=2,
         version_of=lambda tenant: 1 if tenant.override(Quota.MEMORY_BYTES) is None else 2,
-        implied=_implied_by_tenants,
+        implied=for_any_intent(_implied_by_tenants),
         key=attrgetter("key"),
         describe="tenant {}".format,
         tenants=lambda tenant: (tenant.tenant,),

@@ -160,19 +160,11 @@ class ChangeQueue:
     def stage(self, changes: Mapping[str, Update | None]) -> None:
         """Add updates to the next change, by id. None removes an app or a domain."""
         for changed_id, update in changes.items():
-            if not self.loaded:
+            if self.loaded:
+                self._add_to_batch(changed_id, update)
+                self._note_suspension(changed_id, update)
+            else:
                 self._target.stage_update(changed_id, self._compile_initial(changed_id, update))
-                continue
-            lane = self._lane(changed_id, update)
-            batch = self._staged.get(lane)
-            if batch is None:
-                batch = _Batch(oldest=self.next_sequence, newest=self.next_sequence, keys={lane})
-                self._staged[lane] = batch
-            batch.updates[changed_id] = update
-            batch.keys.update(self._keys(changed_id, update))
-            self._staged_by_id[changed_id] = batch
-            if isinstance(update, AppUpdate) and update.config.state is AppState.SUSPENDED:
-                self._suspensions[changed_id] = self.next_sequence
 
     def submit(self, linked: Iterable[Collection[str]]) -> None:
         """Queue the staged change. Each group of ids in `linked` is published together."""
@@ -212,8 +204,18 @@ class ChangeQueue:
 
     # ---- ordering ----
 
-    def _lane(self, changed_id: str, update: Update | None) -> str:
-        """Return the key that groups staged updates into batches."""
+    def _add_to_batch(self, changed_id: str, update: Update | None) -> None:
+        """Add an update to its owner's batch of the next change."""
+        owner = self._owner_key(changed_id, update)
+        if owner not in self._staged:
+            self._staged[owner] = _Batch(self.next_sequence, self.next_sequence, keys={owner})
+        batch = self._staged_by_id[changed_id] = self._staged[owner]
+        batch.updates[changed_id] = update
+        # The batch must wait for the earlier ones that touch the same app or names.
+        batch.keys.update(self._keys(changed_id, update))
+
+    def _owner_key(self, changed_id: str, update: Update | None) -> str:
+        """Return whose batch an update joins: an app's tenant, the platform, or a domain itself."""
         if isinstance(update, PlatformUpdate):
             # A guard may move between the platform's plugins and any app's rules.
             return _GLOBAL_KEY
@@ -317,6 +319,11 @@ class ChangeQueue:
         return replace(update, config=config, rules=None)
 
     # ---- suspensions ----
+
+    def _note_suspension(self, app_id: str, update: Update | None) -> None:
+        """Remember a suspension, so that it can take effect before its batch does."""
+        if isinstance(update, AppUpdate) and update.config.state is AppState.SUSPENDED:
+            self._suspensions[app_id] = self.next_sequence
 
     def _force_suspensions(self) -> None:
         self._suspension_timer = None

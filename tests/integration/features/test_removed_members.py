@@ -29,6 +29,7 @@ from smartgw.features.rollouts.service import Rollouts
 from smartgw.features.rollouts.strategy import Strategy
 from smartgw.features.status.feature import StatusFeature
 from smartgw.routing.clusters.view import ClusterView, Directory, Mode
+from smartgw.state.interface import BY_GATEWAY
 from smartgw_hosts.ownership.clusters import parse
 from tests.support.api import issuer as issuing
 from tests.support.api.fakes import FakeGateway, make_fake_api
@@ -84,7 +85,7 @@ class Installation:
         await self.store.write(claim)
 
     async def check(self) -> ClaimState:
-        await self.watcher.run_check(self.claim)
+        await self.watcher.run_check(self.claim, BY_GATEWAY)
         return self.claim.state
 
     def start_watching(self) -> None:

@@ -11,7 +11,7 @@ from smartgw.features.apps.queries import name_holder
 from smartgw.features.apps.records import App, RulesHead, app_key, register
 from smartgw.state import jetstream
 from smartgw.state.config_state import ConfigState, StateChange
-from smartgw.state.interface import AUTHORSHIP, Authorship, ChangeRefused, NameTaken
+from smartgw.state.interface import Authorship, ChangeRefused, Intent, NameTaken
 from smartgw.state.kinds import Record, key_of
 from smartgw.state.parts import MAX_PART_BYTES
 from tests.support.state.jetstream_api import back_up, mark_as_restored, restore_bucket
@@ -112,8 +112,8 @@ async def test_the_bucket_records_the_author_and_the_replaced_revision(
     store = (await gateways.add()).store
     await store.commit(lambda _: apps_with_limit(2, 1))
     note = "ü\r\nKV-Operation: DEL"
-    AUTHORSHIP.set(Authorship("ann", "r1", "eu/gw", note))
-    await store.commit(lambda _: {app_key("app-1"): None, **apps_with_limit(1, 2)})
+    intent = Intent(Authorship("ann", "r1", "eu/gw", note))
+    await store.commit(lambda _: {app_key("app-1"): None, **apps_with_limit(1, 2)}, intent)
     # The change starts with the marker of the deleted app.
     first, last = await store.past_write(4), await store.past_write(5)
     assert first is not None

@@ -9,6 +9,7 @@ import pytest
 
 from smartgw.app import SmartGateway
 from smartgw.base.encryption import Encryptor
+from smartgw.base.permissions import UNRESTRICTED
 from smartgw.client.errors import CommandError
 from smartgw.control.health.heartbeat import GatewayReport
 from smartgw.control.sync import acks
@@ -130,7 +131,7 @@ def test_a_new_record_version_waits_for_older_gateways(monkeypatch: pytest.Monke
             problems=(),
             reads=reads,
         )
-        acks.check_readable(state, {key: written}, [(report, True)])
+        acks.check_readable(state, {key: written}, [(report, True)], UNRESTRICTED)
 
     check({"apps": 2})
     check({})  # This gateway cannot read the existing record either.

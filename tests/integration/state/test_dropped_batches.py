@@ -7,7 +7,7 @@ from tests.support.in_process.gateway import in_process_gateway
 
 
 async def test_dropped_batches_are_reported_although_other_writes_succeed(monkeypatch):
-    async def drop(*_):
+    async def drop(*_, **__):
         raise JetStreamError(10_176, "atomic publish batch is incomplete")
 
     async with in_process_gateway({}) as gateway:

@@ -10,7 +10,7 @@ from smartgw.features.apps.records import app_key, register
 from smartgw.features.hosts.records import ENROLLMENTS, TOKENS, enrollment_key
 from smartgw.routing.app_config import AppState
 from smartgw.state import jetstream
-from smartgw.state.interface import Conflict, NameTaken, StateUnavailable
+from smartgw.state.interface import ChangeRules, Conflict, NameTaken, StateUnavailable
 from smartgw.state.keyvalue import NoResponders
 from smartgw.state.kinds import encode
 from smartgw_hosts.nats_client.queue import Delivery
@@ -415,12 +415,13 @@ async def test_a_change_that_is_being_prepared_holds_up_no_other(
     finished = []
 
     async def make_other_changes() -> None:
-        store.preparations.clear()
+        store.rules = ChangeRules()
         await store.write(SHOP)
         await store.commit(lambda _: {key: None})
         finished.append(way)
 
-    store.preparations.append(lambda *_: make_other_changes)
+    await store.write(register(app_id=SHOP.app_id, limit=7))
+    store.rules = ChangeRules(preparations=[lambda *_: make_other_changes])
     if way == "write":
         await store.write(SHOP)
     elif way == "delete":

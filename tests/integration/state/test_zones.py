@@ -261,7 +261,7 @@ async def test_unused_parts_are_deleted_when_the_store_recovers(
     version, attempted = first_gateway.version(), list[str]()
     delete = first_gateway.store.delete
 
-    async def failing_delete(key: str, expect: int | None = None) -> Stored | None:
+    async def failing_delete(key: str, expect: int | None = None, **_: object) -> Stored | None:
         if key == head_key(ORIGIN):
             return await delete(key, expect)
         attempted.append(key)
@@ -285,7 +285,7 @@ async def test_parts_of_a_possibly_stored_zone_are_kept(
     first_gateway, second_gateway = pair
     write = first_gateway.store.write
 
-    async def write_then_cancel(record: Record, expect: int | None = None) -> Stored:
+    async def write_then_cancel(record: Record, expect: int | None = None, **_: object) -> Stored:
         stored = await write(record, expect)
         if isinstance(record, ZoneHead):
             raise asyncio.CancelledError
@@ -305,7 +305,7 @@ async def test_a_part_without_a_head_changes_nothing(
     """If the acknowledgment for a part is lost, the change is not stored."""
     first_gateway, _ = pair
 
-    async def write_without_ack(record: Record, expect: int | None = None) -> Stored:
+    async def write_without_ack(record: Record, expect: int | None = None, **_: object) -> Stored:
         raise StateUnavailable("no answer", sent=True)
 
     monkeypatch.setattr(first_gateway.store, "write", write_without_ack)

@@ -239,10 +239,12 @@ class FakeGateway:
         self.listeners = SimpleNamespace(dns=(), pool_ports=[])
         self.nats = SimpleNamespace(buckets=[])
         self.acks = SimpleNamespace(
-            wait=AsyncMock(return_value=AckResults(["east/g1"])), lagging=lambda *_: {}
+            wait=AsyncMock(return_value=AckResults(["east/g1"])),
+            lagging=lambda *_: {},
+            check_change=None,
         )
         self.staleness = Mock()
-        self.applier = SimpleNamespace(staged_states=(), active_state=ConfigState())
+        self.applier = SimpleNamespace(staged_states=(), active_state=ConfigState(), has_file=None)
         self.started_at = 0.0
         self.resolver = SettingsResolver(self.settings)
         self.resolver.resolve(self.state)

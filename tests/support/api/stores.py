@@ -11,13 +11,14 @@ from smartgw.features.apps.queries import name_holder
 from smartgw.features.apps.records import App, app_key
 from smartgw.state.config_state import ConfigState, Draft, KeyValueEntry, Stored
 from smartgw.state.interface import (
-    ChangeCheck,
+    BY_GATEWAY,
     ChangePlan,
+    ChangeRules,
     Committed,
     Conflict,
+    Intent,
     NameTaken,
     PastWrite,
-    Prerequisite,
     StateUnavailable,
 )
 from smartgw.state.kinds import Record, encode, key_of
@@ -30,8 +31,7 @@ class MemoryStore:
         self.state = ConfigState()
         self.age: float | None = 0.0
         self.unavailable = False
-        self.checks: list[ChangeCheck] = []
-        self.prerequisites: list[Prerequisite] = []
+        self.rules = ChangeRules()
         self.reserved = {"verify": None}
         self.writes = self.resyncs = 0
         self.on_write: list[Callable[[], None]] = []
@@ -47,7 +47,7 @@ class MemoryStore:
             raise StateUnavailable("NATS is unavailable")
         self.resyncs += 1
 
-    async def write(self, record: Record, expect: int | None = None) -> Stored:
+    async def write(self, record: Record, expect: int | None = None, **_: object) -> Stored:
         await asyncio.sleep(0)
         self._check_revision(key_of(record), expect)
         if isinstance(record, App):
@@ -62,7 +62,7 @@ class MemoryStore:
             callback()
         return stored
 
-    async def delete(self, key: str, expect: int | None = None) -> Stored | None:
+    async def delete(self, key: str, expect: int | None = None, **_: object) -> Stored | None:
         await asyncio.sleep(0)
         self._check_revision(key, expect)
         before = self.state.stored(key)
@@ -73,7 +73,9 @@ class MemoryStore:
             self.state, _ = draft.build(revision, "b")
         return before
 
-    async def commit(self, plan: ChangePlan, *, dry_run: bool = False) -> Committed:
+    async def commit(
+        self, plan: ChangePlan, intent: Intent = BY_GATEWAY, *, dry_run: bool = False
+    ) -> Committed:
         await self.sync()
         before = self.state
         change = before.effective_change(plan(before))

@@ -13,12 +13,12 @@ class Store(MemoryStore):
 
     dns: Nameserver
 
-    async def write(self, record: Record, expect: int | None = None) -> Stored:
+    async def write(self, record: Record, expect: int | None = None, **_: object) -> Stored:
         stored = await super().write(record, expect)
         self._apply_zones()
         return stored
 
-    async def delete(self, key: str, expect: int | None = None) -> Stored | None:
+    async def delete(self, key: str, expect: int | None = None, **_: object) -> Stored | None:
         stored = await super().delete(key, expect)
         self._apply_zones()
         return stored

@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import Iterable
-from functools import partial
+from functools import partial, partialmethod
 from typing import Any
 
 from smartgw.base.os.executor import BackgroundExecutor
@@ -10,7 +10,7 @@ from smartgw.features.dns.catalog import Version, Zones
 from smartgw.features.dns.records import changed_zones
 from smartgw.features.dns.store import ZoneStore
 from smartgw.state.config_state import ConfigState, StateDiff
-from smartgw.state.interface import Conflict
+from smartgw.state.interface import BY_GATEWAY, Conflict
 from smartgw_dns.zones.catalog import ZoneCatalog
 from smartgw_dns.zones.edits import Change, edit
 from smartgw_dns.zones.zone import Zone
@@ -19,6 +19,11 @@ from tests.support.processes.servers import WAIT_TIMEOUT, Nats
 from tests.support.state.state_stores import GatewayStore, until
 
 ORIGIN = wire("z.")
+
+
+class _ZoneStore(ZoneStore):
+    put = partialmethod(ZoneStore.put, intent=BY_GATEWAY)
+    delete = partialmethod(ZoneStore.delete, intent=BY_GATEWAY)
 
 
 class ZoneGateway(GatewayStore):
@@ -30,7 +35,7 @@ class ZoneGateway(GatewayStore):
         self.executor = BackgroundExecutor()
         self.zones = Zones(self._count, self.executor)
         super().__init__(self.servers, **options)
-        self.writer = ZoneStore(self.store, self.zones, self.executor)
+        self.writer = _ZoneStore(self.store, self.zones, self.executor)
 
     async def start(self) -> None:
         self.zones.start()

@@ -16,7 +16,7 @@ class WatchedStore(MemoryStore):
         super().__init__()
         self.watchers: list[DomainWatcher] = []
 
-    async def write(self, record: Record, expect: int | None = None) -> Stored:
+    async def write(self, record: Record, expect: int | None = None, **_: object) -> Stored:
         if isinstance(record, DomainClaim) and record.served:
             holder = name_holder(self.state, record.domain)
             if holder not in (None, record.app_id):

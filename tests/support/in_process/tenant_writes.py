@@ -5,7 +5,7 @@ Only DNS, the API's HTTP layer and the gateways' reports are faked.
 
 import json
 import time
-from collections.abc import Awaitable, Callable, Collection, Iterator
+from collections.abc import Awaitable, Collection, Iterator
 from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any, cast
@@ -39,14 +39,24 @@ from smartgw.features.rollouts.records import Rollout, WaveStatus, active_rollou
 from smartgw.features.rollouts.reports import ReportTracker
 from smartgw.features.rollouts.service import advance, build_canary, finish, reauthorize
 from smartgw.features.rollouts.writes import check_pins, pending_changes
-from smartgw.features.tenants.feature import tenant_checks
+from smartgw.features.tenants.checks import SelfService, check_tenant_suspension
+from smartgw.features.tenants.deletion import check_tenant_deletion, check_tenant_reuse
+from smartgw.features.tenants.entitlements import Entitlements
 from smartgw.features.tenants.ledger import Ledger
 from smartgw.proxy.auth.jwt import Caller, Role
 from smartgw.routing.app_config import AppState
 from smartgw.routing.snapshot import VirtualHost
 from smartgw.routing.table import AppUpdate, DomainUpdate, RoutingTable
 from smartgw.state.config_state import ConfigState, StateDiff
-from smartgw.state.interface import AUTHORSHIP, Authorship, ChangeRefused, NameTaken
+from smartgw.state.interface import (
+    BY_GATEWAY,
+    Authorship,
+    ChangeRefused,
+    ChangeRules,
+    Intent,
+    NameTaken,
+    for_any_intent,
+)
 from smartgw.state.kinds import Record
 from tests.support.in_process.proxy import InProcessProxy
 from tests.support.state.state_stores import GatewayStore
@@ -83,9 +93,15 @@ class TenantWrites:
         self._table = RoutingTable(self._proxy.settings.base_domains, ())
         self._trust = EnrollmentRegistry("c1")
         gateway.on_change = self._apply_update
-        self.store.checks += (
-            *tenant_checks(lambda _: False, self._trust, lambda _: True, pending_changes, Ledger()),
-            check_pins,
+        self.store.rules = ChangeRules(
+            checks=(
+                check_tenant_suspension,
+                SelfService(lambda app: app in self._trust.enrolled_apps(), lambda _: True).check,
+                Entitlements(pending_changes, Ledger()).check,
+                for_any_intent(check_tenant_deletion),
+                for_any_intent(check_tenant_reuse),
+                check_pins,
+            )
         )
         view: Any = SimpleNamespace(
             store=self.store,
@@ -122,27 +138,28 @@ class TenantWrites:
 
     async def write(self, author: str, record: Record) -> str:
         """Write one record, as its PUT endpoint does."""
-        return await _run_as(author, lambda: self.store.write(record))
+        return await _outcome(self.store.write(record, intent=_intent(author)))
 
     async def put(self, author: str, change: dict[str, Any]) -> str:
         """Write the apps and rules of a change document one by one."""
         records = read_document(ChangeWrite(**change), Reserved())
 
         async def write() -> None:
-            for record in records.plan(self.state).values():
+            intent = _intent(author)
+            for record in records.plan(self.state, intent).values():
                 if record is not None:
-                    await self.store.write(record)
+                    await self.store.write(record, intent=intent)
 
-        return await _run_as(author, write)
+        return await _outcome(write())
 
     async def apply(self, author: str, change: dict[str, Any], rollout: object = None) -> str:
         """Apply a change document, or create a rollout of it."""
         body = json.dumps({**change, "rollout": rollout}).encode()
-        return await _run_as(author, lambda: self._apply(_call(author, body)))
+        return await _outcome(self._apply(_call(author, body)))
 
     async def roll_back(self, author: str, generation: int) -> str:
         body = RollbackWrite(generation=generation, force=True)
-        return await _run_as(author, lambda: self._roll_back(_call(author, body)))
+        return await _outcome(self._roll_back(_call(author, body)))
 
     async def set_state(self, app_id: str, state: AppState) -> str:
         app = get_app(self.state, app_id)
@@ -160,7 +177,7 @@ class TenantWrites:
     async def check_domains(self) -> None:
         """Have the watcher check all claims."""
         for claim in sorted(self.state.all_of(DomainClaim), key=lambda c: (c.domain, c.app_id)):
-            await self._watcher.run_check(claim)
+            await self._watcher.run_check(claim, BY_GATEWAY)
 
     async def _look_up(self, claim: DomainClaim, proof: object = None) -> CheckResult:
         found = PROVEN if (claim.domain, claim.app_id) in self.proofs else _GONE
@@ -177,7 +194,7 @@ class TenantWrites:
             except ActionRejected:
                 machine.record_answers({GATEWAY: WaveStatus.ACKED}, {})
 
-        await advance(self.store, rollout_id, events)
+        await advance(self.store, rollout_id, events, BY_GATEWAY)
 
     async def lead(self) -> None:
         """Run the leader's automatic rollout steps."""
@@ -247,17 +264,18 @@ def _permissions(author: str) -> Permissions:
 def _call(author: str, body: object) -> ApiRequest:
     caller = Caller(Role.SERVICE, "issuer", author, author, permissions=_permissions(author))
     request: Any = _Request({REQUEST_ID: "request"})
-    return ApiRequest(request, caller, {}, None, body, Permission.WRITE)
+    return ApiRequest(request, caller, {}, None, body, Permission.WRITE, intent=_intent(author))
 
 
-async def _run_as(author: str, write: Callable[[], Awaitable[object]]) -> str:
-    token = AUTHORSHIP.set(Authorship(author, "request", GATEWAY, permissions=_permissions(author)))
+def _intent(author: str) -> Intent:
+    return Intent(Authorship(author, "request", GATEWAY, permissions=_permissions(author)))
+
+
+async def _outcome(write: Awaitable[object]) -> str:
     try:
-        await write()
+        await write
     except NameTaken:
         return "name_taken"
     except (ApiError, ChangeRefused) as error:
         return error.reason
-    finally:
-        AUTHORSHIP.reset(token)
     return OK

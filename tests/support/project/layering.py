@@ -36,7 +36,7 @@ DOES_IO = _patterns("""
         settings staleness status workers
     smartgw.control.health: compiled heartbeat_service nats_monitor queries redis_health
     smartgw.control.sync: acks applier
-    smartgw.features: kinds
+    smartgw.features: change_rules kinds
     smartgw.features.*: api cli data feature service settings
     smartgw.features.*.*: api cli feature service
     smartgw.features.apps: loading mistakes monitor preparation

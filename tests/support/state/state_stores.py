@@ -7,6 +7,7 @@ import asyncio
 import contextlib
 import json
 from collections.abc import Callable, Iterable
+from functools import partialmethod
 from typing import Any
 
 import nats
@@ -18,6 +19,7 @@ from smartgw.features.apps.records import App, register
 from smartgw.features.kinds import load_kinds
 from smartgw.state import jetstream
 from smartgw.state.config_state import ConfigState, StateDiff
+from smartgw.state.interface import BY_GATEWAY, ChangePlan, Committed, Intent
 from smartgw.state.kinds import Record, encode, key_of
 from smartgw.state.store import JetStreamStore
 from smartgw_hosts.nats_client.client import NatsClient
@@ -83,6 +85,18 @@ class NatsCluster:
             server.stop()
 
 
+class _Store(JetStreamStore):
+    """A store whose changes are the gateway's own, unless a test gives an intent."""
+
+    write = partialmethod(JetStreamStore.write, intent=BY_GATEWAY)
+    delete = partialmethod(JetStreamStore.delete, intent=BY_GATEWAY)
+
+    async def commit(
+        self, plan: ChangePlan, intent: Intent = BY_GATEWAY, *, dry_run: bool = False
+    ) -> Committed:
+        return await super().commit(plan, intent, dry_run=dry_run)
+
+
 class GatewayStore:
     """A gateway's store with its own NATS connection.
 
@@ -103,7 +117,7 @@ class GatewayStore:
         self.changes: list[StateDiff] = []
         self.on_change: Callable[[ConfigState, StateDiff], None] = lambda *_: None
         self.cluster: NatsCluster | None = options.pop("cluster", None)
-        self.store = JetStreamStore(
+        self.store = _Store(
             self.nats,
             options.pop("inbox", f"_INBOX.smartgw.{name}"),
             bucket=options.pop("bucket", BUCKET),

@@ -16,6 +16,7 @@ from smartgw.settings.gateway import Settings
 from smartgw.settings.model import settings_model
 from smartgw.settings.scope import setting_scopes, value_type
 from smartgw.state.config_state import ConfigState, Draft, parse_bundle_value
+from smartgw.state.interface import BY_GATEWAY
 from smartgw.state.kinds import encode
 from smartgw.state.settings import SETTINGS_KEY, SharedSettings
 from tests.support.problems.reported_errors import problem_lines
@@ -116,9 +117,13 @@ def test_any_stored_values_give_settings_that_workers_accept(values: dict[str, A
 def test_bad_values_can_be_repaired_one_at_a_time() -> None:
     state = state_with({"limits.headers": 0, "timeouts.keepalive": 0})
     resolver = SettingsResolver(settings())
-    check_settings(resolver, state, {SETTINGS_KEY: SharedSettings.of({"limits.headers": 0})})
+    check_settings(
+        resolver, state, {SETTINGS_KEY: SharedSettings.of({"limits.headers": 0})}, BY_GATEWAY
+    )
     with pytest.raises(InvalidSettings):
-        check_settings(resolver, state, {SETTINGS_KEY: SharedSettings.of({"limits.headers": -1})})
+        check_settings(
+            resolver, state, {SETTINGS_KEY: SharedSettings.of({"limits.headers": -1})}, BY_GATEWAY
+        )
 
 
 def test_an_empty_state_names_the_command_to_run() -> None:

@@ -59,7 +59,6 @@ from smartgw.features.apps.records import (
     register,
 )
 from smartgw.state.config_state import ConfigState, StateChange
-from smartgw.state.interface import warn
 from smartgw.state.kinds import Record
 
 
@@ -217,7 +216,7 @@ class AppsApi(Endpoints, tag="apps"):
         _check_echoed_internal(call, body, is_internal=is_internal_app(state, app_id))
         if app_key(app_id) not in state.records:
             for effect in likely_typos(state, app_id):
-                warn(state, effect)
+                call.intent.warn(state, effect)
 
         def make(current: Record | None) -> App:
             latest = store_of(self._context).state
@@ -230,7 +229,7 @@ class AppsApi(Endpoints, tag="apps"):
                 requested = replace(requested, state=current.state)
             # A patch resets a field only by naming it.
             if call.patched is None:
-                warn_about_omissions(latest, requested, body.model_fields_set)
+                warn_about_omissions(latest, requested, body.model_fields_set, call.intent)
             sets_owner = "owner" in body.model_fields_set
             requested = with_former_placement(latest, requested, sets_owner=sets_owner)
             return keep_placement(requested, current, sets_owner=sets_owner)

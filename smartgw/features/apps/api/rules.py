@@ -56,7 +56,7 @@ from smartgw.routing.rules.plugin_entry import PluginEntry
 from smartgw.routing.rules.reader import MAX_BYTES
 from smartgw.routing.rules.table import RouteTable
 from smartgw.state.config_state import ConfigState, is_newer
-from smartgw.state.interface import ChangeRefused, Conflict, StateStore, StateUnavailable
+from smartgw.state.interface import ChangeRefused, Conflict, Intent, StateStore, StateUnavailable
 from smartgw.state.kinds import key_of
 from smartgw.state.lookups import BY_APP
 from smartgw.state.parts import ID_BYTES, ORPHAN_AGE_SECONDS, part_name, split_content
@@ -372,9 +372,9 @@ class RulesApi(Endpoints, tag="apps"):
                 await durable.sync()
                 self._records.check_conditions(call, durable.state.stored(key_of(head)))
                 change = {key_of(record): record for record in (*parts, head)}
-                await durable.commit(lambda _: change, dry_run=True)
+                await durable.commit(lambda _: change, call.intent, dry_run=True)
             for part in parts:
-                await durable.write(part, 0)
+                await durable.write(part, 0, intent=call.intent)
         except (Conflict, StateUnavailable) as error:
             raise not_stored(StateUnavailable(str(error))) from None
         try:
@@ -383,9 +383,9 @@ class RulesApi(Endpoints, tag="apps"):
             # Delete the orphaned parts so that a tenant cannot fill up the state. Keep them after a
             # 503, because the head may still have been stored.
             if refused.status != 503:
-                await _delete_unused_parts(durable, app_id, frozenset(head.parts))
+                await _delete_unused_parts(durable, app_id, frozenset(head.parts), call.intent)
             raise
-        await _delete_unused_parts(durable, app_id, before)
+        await _delete_unused_parts(durable, app_id, before, call.intent)
         return reply
 
     @endpoint(
@@ -405,7 +405,7 @@ class RulesApi(Endpoints, tag="apps"):
         before = _parts(durable.state, app_id)
         reply = await self._records.delete(call, rules_key(app_id), {"app_id": app_id})
         if before:
-            await _delete_unused_parts(durable, app_id, before)
+            await _delete_unused_parts(durable, app_id, before, call.intent)
         return reply
 
 
@@ -572,7 +572,9 @@ def _parts(desired: ConfigState, app_id: str) -> frozenset[str]:
     return frozenset(() if head is None else head.parts)
 
 
-async def _delete_unused_parts(durable: StateStore, app_id: str, before: frozenset[str]) -> None:
+async def _delete_unused_parts(
+    durable: StateStore, app_id: str, before: frozenset[str], intent: Intent
+) -> None:
     """Delete the superseded parts in `before`, and parts left behind by interrupted writes."""
     desired, prefix = durable.state, rules_part_key(app_id, "")
     needed = _parts(desired, app_id)
@@ -585,7 +587,7 @@ async def _delete_unused_parts(durable: StateStore, app_id: str, before: frozens
     ]
     for key in unused_keys:
         try:
-            await durable.delete(key)
+            await durable.delete(key, intent=intent)
         except (Conflict, StateUnavailable) as error:
             _log.info("rules: could not delete an unused part: %s", error)
             return

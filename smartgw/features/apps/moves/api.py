@@ -35,7 +35,7 @@ from smartgw.features.apps.moves.confirmations import (
     unheard_gateways,
     writing_clusters,
 )
-from smartgw.features.apps.placement import changing_owner, move_command
+from smartgw.features.apps.placement import move_command
 from smartgw.features.apps.queries import get_app
 from smartgw.features.apps.records import APPS, App, app_key
 from smartgw.proxy.worker.topics import HOST_COUNT
@@ -256,8 +256,8 @@ class MovesApi(Endpoints, tag="apps"):
                 raise _superseded(app.app_id)
             return current.with_placement_of(after)
 
-        with changing_owner():
-            await self._apps.change(call, app_key(app.app_id), make, {"app_id": app.app_id}, action)
+        move = replace(call, intent=replace(call.intent, moves_apps=True))
+        await self._apps.change(move, app_key(app.app_id), make, {"app_id": app.app_id}, action)
         return after
 
     # ---- the target ----

@@ -15,7 +15,7 @@ from smartgw.features.certificates.acme.dns_providers import DnsProviders
 from smartgw.features.certificates.acme.order_lease import PreflightFailed
 from smartgw.features.dns.service import Nameserver
 from smartgw.features.domains.proofs import ProofFailure, cname_target
-from smartgw.state.interface import Conflict, StateUnavailable
+from smartgw.state.interface import BY_GATEWAY, Conflict, StateUnavailable
 from smartgw_certs.dns_provider import ProviderFailed
 from smartgw_certs.schedule import spread_delay
 from smartgw_dns.authority import NameServerClient
@@ -184,7 +184,9 @@ class DnsChallengePublisher:
                 raise StateUnavailable(f"no hosted zone contains {name}")
             after = edit(before.zone, [change])
             try:
-                await nameserver.store.put(before, after, {owner.lower(), origin})
+                await nameserver.store.put(
+                    before, after, {owner.lower(), origin}, intent=BY_GATEWAY
+                )
             except Conflict:
                 await nameserver.store.state_store.sync()
             else:

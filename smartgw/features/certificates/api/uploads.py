@@ -47,7 +47,7 @@ from smartgw.features.certificates.supplied.records import (
     supplied_key,
 )
 from smartgw.state.effects import Effect
-from smartgw.state.interface import Conflict, warn
+from smartgw.state.interface import Conflict
 from smartgw.state.kinds import Record
 from smartgw_certs.selection import Certificate
 from smartgw_hosts.protocol.ids import check_id
@@ -150,7 +150,7 @@ class CertificateUploads(Endpoints, tag="certificates"):
         )
         if warning:
             key = supplied_key(name) if app_id is None else app_key(app_id)
-            warn(self._context.state, Effect(key, "notice", warning))
+            call.intent.warn(self._context.state, Effect(key, "notice", warning))
         return Reply(self._access.order_json(call, orders.view, name))
 
     def _review(
@@ -227,7 +227,7 @@ class CertificateUploads(Endpoints, tag="certificates"):
 
         reply = await self._access.records.change(call, key, make, {"certificate": name})
         if warning:
-            warn(self._context.state, Effect(key, "notice", warning))
+            call.intent.warn(self._context.state, Effect(key, "notice", warning))
         return self._access.with_observed(call, key, reply)
 
     def _review_supplied(self, call: ApiRequest, record: SuppliedCertificate) -> str:

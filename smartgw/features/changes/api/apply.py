@@ -82,7 +82,7 @@ from smartgw.features.dns.api.zones import ZonesApi
 from smartgw.features.dns.records import head_key
 from smartgw.features.domains.feature import DomainsFeature
 from smartgw.features.domains.records import DomainClaim
-from smartgw.features.hosts.former_hosts import LostGrant, has_grants, keeping_access, lost_grant
+from smartgw.features.hosts.former_hosts import LostGrant, has_grants, lost_grant
 from smartgw.features.rollouts.api.endpoints import RolloutsApi
 from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.effects import Effect
@@ -93,9 +93,6 @@ from smartgw.state.interface import (
     Conflict,
     NameTaken,
     StateUnavailable,
-    authorship,
-    note_unchanged,
-    warn,
 )
 from smartgw.state.kinds import path_of
 from smartgw.state.service import reserved_names
@@ -247,7 +244,7 @@ class ApplyApi(Endpoints, tag="changes"):
             if not body.force:
                 check_prune_size(document, managed, orphans.deleted, manager)
             for effect in prune_effects(inventories, orphans.deleted):
-                warn(desired, effect)
+                call.intent.warn(desired, effect)
             document = document.without(orphans.deleted)
         assignments = assign(document, desired, inventories, manager)
         advice = adoption_advice(desired, inventories, assignments, manager)
@@ -280,12 +277,12 @@ class ApplyApi(Endpoints, tag="changes"):
         reply = await self._respond(
             call, "change.rollback", outcome, ZoneResults(), dry_run=body.dry_run
         )
-        if body.dry_run and (author := authorship()) is not None:
+        if body.dry_run and (author := call.intent.author) is not None:
             reply.body["effect"] = describe_effect(author.records, call.tenants)
         return reply
 
     async def rehearse_rollback(self, call: ApiRequest, generation: int, *, force: bool) -> None:
-        """Check a rollback, and leave its records and effects with the current `Authorship`.
+        """Check a rollback, and leave its records and effects with the author of `call`.
 
         Raises ApiError, ChangeRefused or StateUnavailable.
         """
@@ -322,7 +319,7 @@ class ApplyApi(Endpoints, tag="changes"):
             sources=_sources_for_rollback(records),
             lost_grants=await self._restorable_grants(lost, body.generation),
         )
-        await self._warn_about_reused_ids(document, body.generation)
+        await self._warn_about_reused_ids(call, document, body.generation)
         body = body.model_copy(update={"note": body.note or f"undoes {body.generation}"})
 
         def resolve(desired: ConfigState) -> _ChangePlan:
@@ -338,7 +335,7 @@ class ApplyApi(Endpoints, tag="changes"):
             warn = call.can_access(None) and may_have_changed_zones(past, inventories)
             return _ChangePlan(document, assignments, advice=[_ZONES_NOT_RESTORED] if warn else [])
 
-        if (author := authorship()) is not None:
+        if (author := call.intent.author) is not None:
             author.undoes = body.generation
         return await self._commit(
             call,
@@ -362,7 +359,9 @@ class ApplyApi(Endpoints, tag="changes"):
             for key, grant in lost.items()
         ]
 
-    async def _warn_about_reused_ids(self, document: ChangeDocument, generation: int) -> None:
+    async def _warn_about_reused_ids(
+        self, call: ApiRequest, document: ChangeDocument, generation: int
+    ) -> None:
         """Require `force` if a rollback gives an app the hosts and keys of a later, deleted app."""
         durable = store_of(self._gateway)
         await durable.sync()
@@ -378,7 +377,7 @@ class ApplyApi(Endpoints, tag="changes"):
                 )
                 # A tenant sees only warnings about records that exist.
                 restored, _ = state.with_change({key: app})
-                warn(restored, Effect(key, "exposed", message, needs_force=True))
+                call.intent.warn(restored, Effect(key, "exposed", message, needs_force=True))
 
     async def _commit(
         self,
@@ -407,8 +406,8 @@ class ApplyApi(Endpoints, tag="changes"):
         def plan(desired: ConfigState) -> StateChange:
             nonlocal planned, is_full
             planned = resolve(desired)
-            change = planned.document.plan(desired)
-            change = with_later_guards(desired, change, planned.document.undone)
+            change = planned.document.plan(desired, call.intent)
+            change = with_later_guards(desired, change, planned.document.undone, call.intent)
             change = {**change, **self._deletions.released_claims(desired, change)}
             self._deletions.check(desired, change)
             # Put the inventories first, because the history names a change after its last record.
@@ -416,26 +415,27 @@ class ApplyApi(Endpoints, tag="changes"):
             is_full = len(full_change) > MAX_CHANGE
             return change if is_full else full_change
 
-        if (author := authorship()) is not None:
+        if (author := call.intent.author) is not None:
             author.note = body.note
             author.dry_run = body.dry_run
             author.review.forced = body.force
-            author.assigns_managers = True
+        intent = replace(
+            call.intent, assigns_managers=True, keeps_access=keeps_access, undone_at=undone_at
+        )
+        rollout = None
         try:
-            with keeping_access(keeps_access, undone_at):
-                rollout = None
-                if is_rehearsal:
-                    committed = await durable.rehearse(plan)
-                elif body.rollout is None:
-                    committed = await durable.commit(plan, dry_run=dry_run)
-                else:
-                    committed, rollout = await self._rollouts.open(
-                        call, plan, body.rollout, body.note, dry_run=dry_run
-                    )
+            if is_rehearsal:
+                committed = await durable.rehearse(plan, intent)
+            elif body.rollout is None:
+                committed = await durable.commit(plan, intent, dry_run=dry_run)
+            else:
+                committed, rollout = await self._rollouts.open(
+                    replace(call, intent=intent), plan, body.rollout, body.note, dry_run=dry_run
+                )
             if is_full and not dry_run:
                 # The inventories did not fit in the batch. The new records are unmanaged until this
                 # write completes.
-                await durable.commit(inventories)
+                await durable.commit(inventories, intent)
                 if author is not None:
                     author.generation = committed.generation
         except NameTaken as error:
@@ -445,9 +445,6 @@ class ApplyApi(Endpoints, tag="changes"):
             raise newer_version("a record of the change") from None
         except StateUnavailable as error:
             raise not_stored(error) from None
-        finally:
-            if author is not None:
-                author.assigns_managers = False
         return _Outcome(planned, committed, rollout)
 
     async def _respond(
@@ -460,7 +457,9 @@ class ApplyApi(Endpoints, tag="changes"):
         changed = await self._executor.run(
             call.tenants, changed_records, document, committed, dry_run
         )
-        note_unchanged(committed.before, document.contents.keys() - committed.change.keys())
+        call.intent.note_unchanged(
+            committed.before, document.contents.keys() - committed.change.keys()
+        )
         advice = [*outcome.planned.advice, *zones.advice]
         if not dry_run:
             advice += self._verify_domains(committed)

@@ -81,7 +81,7 @@ from smartgw.routing.rules.mistakes import Mistake, find_mistakes, new_mistakes
 from smartgw.routing.rules.plugin_entry import check_policy_name
 from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.effects import Effect, name_some
-from smartgw.state.interface import MAX_CHANGE, warn
+from smartgw.state.interface import MAX_CHANGE, Intent
 from smartgw.state.kinds import MAX_BYTES, Record, encode, key_of, path_of
 from smartgw.state.settings import SETTINGS, SETTINGS_KEY, SharedSettings, stored_settings
 from smartgw_dns.public_suffixes import is_public_suffix
@@ -322,7 +322,7 @@ class ChangeDocument:
                 copy.zones[origin] = ZoneFile(None)
         return copy
 
-    def plan(self, desired: ConfigState) -> StateChange:
+    def plan(self, desired: ConfigState, intent: Intent) -> StateChange:
         """Return the records to write. Raises BadBody with all validation errors."""
         if errors := [
             *self.errors,
@@ -336,7 +336,7 @@ class ChangeDocument:
         # Order deletions first, so that the generation equals the revision of a live record.
         for key, content in sorted(self.contents.items(), key=lambda pair: pair[1] is not None):
             if claim_of_key(key) is not None:
-                change |= self._claims(desired, key, content)
+                change |= self._claims(desired, key, content, intent)
             elif isinstance(content, SharedTarget):
                 # An existing app may be another app with the same ID, which must not inherit it.
                 if app_key(content.app_id) not in desired.records or self._moves_back(
@@ -346,14 +346,15 @@ class ChangeDocument:
             elif key == SETTINGS_KEY and self.settings:
                 change[key] = updated_settings(desired, self.settings)
             elif isinstance(content, SharedSettings) and key in self.undone:
-                _warn_about_restored_trust(desired, content)
+                _warn_about_restored_trust(desired, content, intent)
                 change[key] = content
             elif isinstance(content, Enrollment) and key in self.undone:
-                change |= _restored_enrollment(desired, content, time.time())
+                change |= _restored_enrollment(desired, content, time.time(), intent)
             elif isinstance(content, Enrollment):
                 change[key] = enrollment_to_store(
                     desired,
-                    with_creator(content),
+                    with_creator(content, intent),
+                    intent,
                     sets_expiry=key not in self.stateless,
                     now=time.time(),
                 )
@@ -363,7 +364,7 @@ class ChangeDocument:
                     "edits to its state, callers, exposure or owner; to delete it, run: "
                     f"smartgw apps delete {shlex.quote(app_id)}"
                 )
-                warn(desired, Effect(key, "ineffective", message))
+                intent.warn(desired, Effect(key, "ineffective", message))
             elif (app_id := app_of_rules_key(key)) is None:
                 assert not isinstance(content, bytes)
                 change[key] = self._preserve_current_state(key, content, desired.record(key))
@@ -376,11 +377,11 @@ class ChangeDocument:
             if isinstance(app := change[key], App):
                 if "callers" not in fields:
                     app = with_catalog_callers(app, get_app(desired, app.app_id))
-                warn_about_omissions(desired, app, fields)
+                warn_about_omissions(desired, app, fields, intent)
                 change[key] = with_former_placement(desired, app, sets_owner="owner" in fields)
         for key in self.undone:
             if isinstance(app := change.get(key), App):
-                change[key] = self._place_rolled_back(desired, app)
+                change[key] = self._place_rolled_back(desired, app, intent)
         return change
 
     def _moves_back(self, desired: ConfigState, app_id: str) -> bool:
@@ -391,7 +392,7 @@ class ChangeDocument:
             and app.effective_tenant != current.effective_tenant
         )
 
-    def _place_rolled_back(self, desired: ConfigState, app: App) -> App:
+    def _place_rolled_back(self, desired: ConfigState, app: App, intent: Intent) -> App:
         """Place an app, and name its owner if it returns to an ID that has been moved since."""
         key = app_key(app.app_id)
         if marker := active_marker(desired, app.app_id):
@@ -402,7 +403,7 @@ class ChangeDocument:
         is_plain_edit = has_same_tenant and self.undone[key] is not None
         if isinstance(former, App) and not is_plain_edit and not same_placement(former, app):
             # A tenant sees only the warnings about apps that it has in the given state.
-            warn(desired.with_change({key: app})[0], owner_notice(app))
+            intent.warn(desired.with_change({key: app})[0], owner_notice(app))
         return app
 
     def _keeps_app(self, desired: ConfigState, app_id: str) -> bool:
@@ -413,7 +414,9 @@ class ChangeDocument:
             return False
         return with_facts(created, current) != created
 
-    def _claims(self, desired: ConfigState, key: str, requested: Content) -> StateChange:
+    def _claims(
+        self, desired: ConfigState, key: str, requested: Content, intent: Intent
+    ) -> StateChange:
         """Return the claims to write. Only a rollback takes a token or a state from `requested`."""
         before = desired.get(key, DomainClaim)
         if not isinstance(requested, DomainClaim):
@@ -425,7 +428,7 @@ class ChangeDocument:
             for claim in (before, get_claim(desired, domain, source) if source else None):
                 for effect in (relabeling(claim, requested), going_offline(claim, mapped)):
                     if effect is not None:
-                        warn(desired, effect)
+                        intent.warn(desired, effect)
         if source is not None and name_holder(desired, domain) == source != requested.app_id:
             claim, released = moved_claims(desired, domain, source, requested.app_id, self.contents)
             claim = replace(claim, labels=requested.labels, redirect_to=requested.redirect_to)
@@ -519,21 +522,25 @@ class ChangeDocument:
                     yield f"{pointer_to(key)}/upstreams/{name}/app", message
 
 
-def _warn_about_restored_trust(desired: ConfigState, earlier: SharedSettings) -> None:
+def _warn_about_restored_trust(
+    desired: ConfigState, earlier: SharedSettings, intent: Intent
+) -> None:
     """Require confirmation for a rollback that restores an issuer, its keys or a sign-in grant."""
     current = stored_settings(desired).values
     for setting in ("oidc.issuer", "oidc.tls_ca"):
         if earlier.values.get(setting) not in (None, current.get(setting)):
             message = f"the earlier value of {setting} is trusted again"
-            warn(desired, Effect(SETTINGS_KEY, "exposed", message, needs_force=True))
+            intent.warn(desired, Effect(SETTINGS_KEY, "exposed", message, needs_force=True))
     for setting, name in (("auth.issuer", "issuer"), ("oidc.grants", "value")):
         for entry in earlier.values.get(setting, ()):
             if entry not in current.get(setting, ()):
                 message = f"the earlier entry for {entry.get(name)} in {setting} is trusted again"
-                warn(desired, Effect(SETTINGS_KEY, "exposed", message, needs_force=True))
+                intent.warn(desired, Effect(SETTINGS_KEY, "exposed", message, needs_force=True))
 
 
-def _restored_enrollment(desired: ConfigState, earlier: Enrollment, now: float) -> StateChange:
+def _restored_enrollment(
+    desired: ConfigState, earlier: Enrollment, now: float, intent: Intent
+) -> StateChange:
     """Return the rollback of an enrollment, which never trusts a revoked or expired key again."""
     key = key_of(earlier)
     current = desired.get(key, Enrollment)
@@ -543,13 +550,13 @@ def _restored_enrollment(desired: ConfigState, earlier: Enrollment, now: float) 
             f"the enrollment of host {earlier.host_id} is not rolled back, because its earlier key "
             "is revoked or expired; to trust that key again, use smartgw hosts enroll"
         )
-        warn(desired, Effect(key, "ineffective", message))
+        intent.warn(desired, Effect(key, "ineffective", message))
         return {}
     # These apps may have another owner by now.
     if regained := {*earlier.apps} - {*current.apps}:
         message = f"host {earlier.host_id} may serve {name_some(regained)} again"
-        warn(desired, Effect(key, "exposed", message, needs_force=True))
-    return {key: with_creator(earlier)}
+        intent.warn(desired, Effect(key, "exposed", message, needs_force=True))
+    return {key: with_creator(earlier, intent)}
 
 
 def read_document(

@@ -12,13 +12,13 @@ from smartgw.features.domains.records import DomainClaim
 from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.effects import Effect
 from smartgw.state.going_back import go_back
-from smartgw.state.interface import warn
+from smartgw.state.interface import Intent
 from smartgw.state.kinds import Record
 from smartgw.state.settings import SharedSettings
 
 
 def with_later_guards(
-    desired: ConfigState, rollback: StateChange, undone: Mapping[str, Content]
+    desired: ConfigState, rollback: StateChange, undone: Mapping[str, Content], intent: Intent
 ) -> StateChange:
     """Return a rollback that reopens only records that no later change has restricted.
 
@@ -37,9 +37,11 @@ def with_later_guards(
                 f"{item.message}, because a later change restricted it; to reopen it, roll back "
                 "that change first, or edit it"
             )
-            warn(desired, Effect(item.key, "ineffective", message))
+            intent.warn(desired, Effect(item.key, "ineffective", message))
         elif isinstance(claim := item.change.get(item.key), DomainClaim) and claim.paused:
-            warn(desired, Effect(item.key, "exposed", f"domain {claim.domain} is no longer paused"))
+            intent.warn(
+                desired, Effect(item.key, "exposed", f"domain {claim.domain} is no longer paused")
+            )
     return change
 
 

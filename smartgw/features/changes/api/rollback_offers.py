@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Iterable
+from dataclasses import replace
 from typing import Final
 
 from smartgw.base.permissions import Permission, Permissions
@@ -12,11 +13,10 @@ from smartgw.features.changes.api.apply import ApplyApi
 from smartgw.features.changes.history import MAX_CHANGES
 from smartgw.features.changes.summaries import describe_effect
 from smartgw.features.rollouts.outcomes import RollbackOffer
-from smartgw.features.rollouts.writes import written_by
 from smartgw.state.interface import (
-    AUTHORSHIP,
     Authorship,
     ChangeRefused,
+    Intent,
     StateStore,
     StateUnavailable,
 )
@@ -102,15 +102,14 @@ class RollbackOffers:
     ) -> RollbackOffer:
         permissions = call.service.permissions
         author = Authorship(call.service.subject, call.request_id, "", permissions=permissions)
-        AUTHORSHIP.set(author)  # only for the task that `check` has created
+        call = replace(call, intent=Intent(author, rollout="" if staged else None))
         try:
             await self._apply.rehearse_rollback(call, generation, force=force)
         except (ApiError, ChangeRefused) as error:
             if error.reason == "changed_since" and not force:
                 return await self._rehearse(call, generation, force=True, staged=staged)
             if error.reason == "needs_rollout" and Permission.ROLLOUT in permissions.granted:
-                with written_by():
-                    return await self._rehearse(call, generation, force=force, staged=True)
+                return await self._rehearse(call, generation, force=force, staged=True)
             if error.reason != "unknown_change":
                 return refused(str(error))
             if call.can_access(None):

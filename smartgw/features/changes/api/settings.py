@@ -24,14 +24,21 @@ from smartgw.features.tenants.grants import NotAllowed
 from smartgw.settings.load import explicit_values
 from smartgw.settings.scope import ValueType, flatten, setting_scopes, value_type
 from smartgw.state.config_state import ConfigState, StateChange
-from smartgw.state.interface import ChangeRefused, Conflict, StateStore, authorship, note_unchanged
+from smartgw.state.interface import (
+    ChangeRefused,
+    Conflict,
+    Intent,
+    StateStore,
+)
 from smartgw.state.kinds import UnreadableRecord, decode, encode, kind_of
 from smartgw.state.settings import SETTINGS_KEY, stored_settings
 
 _PATH: Final = "/api/v3/settings"
 
 
-def check_settings(resolver: SettingsResolver, state: ConfigState, change: StateChange) -> None:
+def check_settings(
+    resolver: SettingsResolver, state: ConfigState, change: StateChange, intent: Intent
+) -> None:
     """Raise ChangeRefused unless a change may do what it does to the settings and their secrets."""
     watched = (SETTINGS_KEY, rules_key(PLATFORM))
     if not any(key in watched or kind_of(key) == SECRETS for key in change):
@@ -46,7 +53,7 @@ def check_settings(resolver: SettingsResolver, state: ConfigState, change: State
             raise ChangeRefused("in_use", message)
     if SETTINGS_KEY not in change and secrets.isdisjoint(change):
         return
-    author = authorship()
+    author = intent.author
     if (
         author is not None
         and not author.dry_run
@@ -195,10 +202,10 @@ class SettingsApi(Endpoints, tag="changes"):
             values.update(_edited_lists(defaults | current, body))
             return {SETTINGS_KEY: updated_settings(state, values)}
 
-        if (author := authorship()) is not None:
+        if (author := call.intent.author) is not None:
             author.note = body.note
         try:
-            committed = await self._store().commit(plan)
+            committed = await self._store().commit(plan, call.intent)
         except Conflict:
             raise newer_version("the record of the settings") from None
         before = stored_settings(committed.before).values
@@ -216,7 +223,7 @@ class SettingsApi(Endpoints, tag="changes"):
                 after={item.key: item.after for item in changed},
             )
         else:
-            note_unchanged(committed.before, (SETTINGS_KEY,))
+            call.intent.note_unchanged(committed.before, (SETTINGS_KEY,))
         return Reply(ChangedSettings(generation=committed.generation, changed=changed))
 
     def _store(self) -> StateStore:

@@ -61,7 +61,7 @@ from smartgw.proxy.auth.api_keys import (
     format_api_key,
 )
 from smartgw.state.config_state import ConfigState
-from smartgw.state.interface import Conflict, StateUnavailable
+from smartgw.state.interface import Conflict, Intent, StateUnavailable
 from smartgw.state.kinds import Record
 from smartgw.state.lookups import BY_APP
 from smartgw_hosts.protocol.enrollment import allows
@@ -203,7 +203,7 @@ class KeysApi(Endpoints, tag="keys"):
         )
         # Purge first, because old revoked keys count toward the quota until they are deleted.
         call.require_permission()
-        await self._purge_revoked()
+        await self._purge_revoked(call.intent)
         return _with_secret(await self._keys.put(call, key, {"key_id": key_id}), secret)
 
     @endpoint(
@@ -274,7 +274,7 @@ class KeysApi(Endpoints, tag="keys"):
         await self._keys.change(
             call, api_key_record_key(key_id), revoke, {"key_id": key_id}, "revoke"
         )
-        await self._purge_revoked()
+        await self._purge_revoked(call.intent)
         return Reply(None, 204)
 
     async def _change(self, call: ApiRequest, update: Callable[[ApiKey], ApiKey]) -> Reply:
@@ -290,7 +290,7 @@ class KeysApi(Endpoints, tag="keys"):
             call, api_key_record_key(key_id), apply_update, {"key_id": key_id}
         )
 
-    async def _purge_revoked(self) -> None:
+    async def _purge_revoked(self, intent: Intent) -> None:
         """Delete a batch of records for keys that were revoked more than 30 days ago."""
         store = self._context.store
         if store is None or time.monotonic() < self._next_scan:
@@ -308,7 +308,7 @@ class KeysApi(Endpoints, tag="keys"):
         )
         for key, stored in batch:
             try:
-                await store.delete(key, stored.revision)
+                await store.delete(key, stored.revision, intent=intent)
             except Conflict, StateUnavailable:
                 return
         if total > len(batch):

@@ -73,7 +73,7 @@ async def pin_key(gateway: Context, call: ApiRequest, key: str) -> None:
     after = caller.used(presented_token(call.request), public_key)
     if after != caller and (stored := store.state.stored(caller.key)) is not None:
         with contextlib.suppress(ChangeRefused, Conflict, StateUnavailable):
-            await store.write(after, stored.revision)
+            await store.write(after, stored.revision, intent=call.intent)
 
 
 def check_poll_count(waiting: int) -> None:

@@ -70,7 +70,7 @@ from smartgw.proxy.auth.jwt import Caller, Role
 from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.credentials import find_credentials, plan_cascade
 from smartgw.state.effects import Effect
-from smartgw.state.interface import warn
+from smartgw.state.interface import Intent
 from smartgw.state.kinds import Credential, Record
 from smartgw.state.lookups import BY_CREATOR
 from smartgw_hosts.protocol.ids import check_app_id
@@ -428,7 +428,7 @@ class TokensApi(Endpoints, tag="tokens"):
         name = call.path["token_name"]
         store = store_of(self._context)
         revocation = _Revocation(name)
-        was_used = await self._read_uses(name)
+        was_used = await self._read_uses(name, call.intent)
         now = time.time()
 
         def plan(state: ConfigState) -> StateChange:
@@ -445,10 +445,10 @@ class TokensApi(Endpoints, tag="tokens"):
 
         before = store.state
         try:
-            await commit_in_batches(store, plan)
+            await commit_in_batches(store, plan, call.intent)
         finally:  # a dry run ends with an exception
             for effect in revocation.effects():
-                warn(before, effect)
+                call.intent.warn(before, effect)
         details = {
             "tokens": [self._token_json(before, token) for token in revocation.tokens.values()],
             "also_revoked": sorted(map(str, revocation.ended.values())),
@@ -457,7 +457,7 @@ class TokensApi(Endpoints, tag="tokens"):
         await self._context.audit.record(call, "token.delete", {"token": name}, details, None)
         return Reply(None, 204)
 
-    async def _read_uses(self, name: str) -> Callable[[str], bool]:
+    async def _read_uses(self, name: str, intent: Intent) -> Callable[[str], bool]:
         """Return a function that tells whether a credential that `name` created has been used."""
         uses, preview = self._context.credential_use, _Revocation(name)
         preview.plan(self._context.state, was_used=lambda _: False)
@@ -465,7 +465,7 @@ class TokensApi(Endpoints, tag="tokens"):
             return lambda credential_id: uses.last_used(credential_id) is not None
         # The revocation must not wait, and guessing could end credentials that are in production.
         message = "last uses cannot be read right now, so all of its credentials count as in use"
-        warn(self._context.state, Effect(token_key(name), "ineffective", message))
+        intent.warn(self._context.state, Effect(token_key(name), "ineffective", message))
         return lambda _: True
 
     @endpoint("GET", "/api/v3/whoami", CallerInfo, access=Access.SIGNED_IN, for_apps=True)

@@ -40,7 +40,7 @@ from smartgw.state.config_state import (
     record_of,
 )
 from smartgw.state.effects import Effect
-from smartgw.state.interface import ChangeRefused, authorship
+from smartgw.state.interface import ChangeRefused, Intent, for_any_intent
 from smartgw.state.lookups import BY_APP, BY_TENANT
 
 _IDS: Final[Index[None]] = Index()
@@ -55,9 +55,9 @@ class TokenRefused(ChangeRefused):
         super().__init__("not_allowed", message)
 
 
-def check_author_token(state: ConfigState, _: StateChange) -> None:
+def check_author_token(state: ConfigState, _: StateChange, intent: Intent) -> None:
     """Reject a write whose token was revoked while its request was in progress."""
-    author = authorship()
+    author = intent.author
     # A call that has stored a change may finish, even if that change revoked its own token.
     if author is None or not author.tokens or author.generation:
         return
@@ -72,10 +72,9 @@ def _index_id(draft: Draft, _: str, old: Entry | None, new: Entry | None) -> Non
         draft.index(_IDS).put(after.id, None)
 
 
-def check_app_limit(state: ConfigState, change: StateChange) -> None:
+def check_app_limit(state: ConfigState, change: StateChange, intent: Intent) -> None:
     """Keep a token for given apps from reaching other apps, secrets or private networks."""
-    author = authorship()
-    if author is None or (allowed := author.permissions.apps) is None:
+    if (allowed := intent.permissions.apps) is None:
         return
     after, _ = state.with_change(change)
     fix = "use a token that is not limited to apps"
@@ -174,7 +173,7 @@ TOKENS_KIND: Final = LinkedKind(
     },
     index=_index_id,
     is_restored=lambda key: not key.startswith(token_key(TokenRole.SESSION.full_name(""))),
-    implied=_implied,
+    implied=for_any_intent(_implied),
     effects=_effects,
     credential=attrgetter("credential"),
 )

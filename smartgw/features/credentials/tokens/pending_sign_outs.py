@@ -18,7 +18,13 @@ from smartgw.control.api.authentication import LinkSession
 from smartgw.control.context import Context
 from smartgw.features.credentials.tokens.records import TokenRole, token_key
 from smartgw.state.config_state import ConfigState, StateChange
-from smartgw.state.interface import ChangeRefused, Conflict, StateStore, StateUnavailable
+from smartgw.state.interface import (
+    BY_GATEWAY,
+    ChangeRefused,
+    Conflict,
+    StateStore,
+    StateUnavailable,
+)
 
 FILE_NAME: Final = "sign-outs.json"
 _MAX_SESSIONS: Final = 1_000
@@ -84,11 +90,15 @@ class PendingSignOuts:
             StateUnavailable, ChangeRefused, Conflict: The sign-out stays pending.
         """
         if session.link_started is None:
-            await store.delete(token_key(TokenRole.SESSION.full_name(session.id)))
+            await store.delete(
+                token_key(TokenRole.SESSION.full_name(session.id)), intent=BY_GATEWAY
+            )
             generation = store.state.generation
         else:
             link = LinkSession(session.id, session.link_started)
-            committed = await store.commit(lambda state: self._end_link_session(state, link))
+            committed = await store.commit(
+                lambda state: self._end_link_session(state, link), BY_GATEWAY
+            )
             generation = committed.generation
         self._stored.append(session.id)
         self._pending.pop(session.id, None)

@@ -51,6 +51,7 @@ from smartgw.features.credentials.tokens.sessions import (
 from smartgw.proxy.limits.span import Span
 from smartgw.proxy.limits.table import WindowTable
 from smartgw.state.interface import (
+    BY_GATEWAY,
     ChangeRefused,
     Conflict,
     StateStore,
@@ -325,8 +326,8 @@ class SessionsApi(Endpoints, tag="tokens"):
         with self._writing() as store:
             stored = tokens_in(store.state, TokenRole.SESSION)
             for old in sessions_to_delete(stored, session.person, time.time()):
-                await store.delete(old.key)
-            written = await store.write(session, 0)
+                await store.delete(old.key, intent=BY_GATEWAY)
+            written = await store.write(session, 0, intent=BY_GATEWAY)
         # The browser's next request may reach another gateway, where a 401 would sign it out.
         await self._wait_for_gateways(written.revision + store.state.generation_offset)
 

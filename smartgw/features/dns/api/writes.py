@@ -35,7 +35,7 @@ from smartgw.features.dns.records import ZoneHead, head_key, part_key
 from smartgw.features.dns.service import Nameserver
 from smartgw.features.dns.store import ZoneStore
 from smartgw.state.config_state import Skipped, Stored, is_newer
-from smartgw.state.interface import Conflict, StateUnavailable
+from smartgw.state.interface import Conflict, Intent, StateUnavailable
 from smartgw_dns.doh_json import difference_size, differences_json
 from smartgw_dns.zones.catalog import ZoneCatalog
 from smartgw_dns.zones.changes import Differences, compare, compare_zone_presence
@@ -207,7 +207,7 @@ class ZoneWrites:
         """Store a plan and write the audit log. Raises Conflict."""
         change = attempt.change
         with _as_api_errors():
-            after = await _store(attempt)
+            after = await _store(attempt, call.intent)
         subject = {"zone": text_of(change.origin), **change.subject}
         states = await self._work(
             attempt.large, _audit_states, attempt.before, after, attempt.effects
@@ -348,19 +348,19 @@ def _unapplied_head(dns: Nameserver, origin: bytes, *, whole: bool) -> Stored | 
     return stored
 
 
-async def _store(attempt: _Attempt) -> Version | None:
+async def _store(attempt: _Attempt, intent: Intent) -> Version | None:
     """Store a plan, and return the new version of its zone."""
     store, before, plan = attempt.dns.store, attempt.before, attempt.plan
     assert store is not None
     if plan.zone is None:
         stored = attempt.over or (None if before is None else before.head)
         assert stored is not None, "the zone to delete must exist"
-        await store.delete(attempt.change.origin, stored)
+        await store.delete(attempt.change.origin, stored, intent=intent)
         return None
     touched: Collection[bytes] | None = None
     if plan.changes is not None:
         touched = {change.owner.lower() for change in plan.changes} | {plan.zone.origin}
-    head = await store.put(before, plan.zone, touched, over=attempt.over)
+    head = await store.put(before, plan.zone, touched, over=attempt.over, intent=intent)
     return Version(plan.zone, head, ())
 
 

@@ -248,7 +248,7 @@ class Domains(Endpoints, tag="domains"):
             raise name_taken(f"{domain} is already one of the app's hostnames and needs no proof")
         # After a conflict, the write below finds out whether the domain is free.
         with contextlib.suppress(Conflict):
-            await self._check_contested(watcher, before, mapped=claim.admits_visitors)
+            await self._check_contested(call, watcher, before, mapped=claim.admits_visitors)
         # The records in the response depend on the zone, but a bulk import must not wait for DNS.
         if not claim.zone and claim != before and not watcher.is_busy(app_id):
             zone = await self._look_up_zone(domain)
@@ -296,19 +296,19 @@ class Domains(Endpoints, tag="domains"):
                 _check_labels(call, get_claim(state, domain, claimant), claim)
             return {key_of(released): released, key_of(claim): claim}
 
-        if not (await loaded_store(self._gateway).commit(plan)).change:
+        if not (await loaded_store(self._gateway).commit(plan, call.intent)).change:
             return False
         subject = {"app_id": app_id, "domain": domain}
         await self._audit.record(call, "domain.move", subject, {"app_id": source}, subject)
         return True
 
     async def _check_contested(
-        self, watcher: DomainWatcher, claim: DomainClaim | None, *, mapped: bool
+        self, call: ApiRequest, watcher: DomainWatcher, claim: DomainClaim | None, *, mapped: bool
     ) -> None:
         """Raise ApiError if ownership is proven but another app still holds the domain."""
         if not mapped or claim is None or claim.state is not ClaimState.PROVEN:
             return
-        if await watcher.is_held_by_other(claim, claim.proof or DomainProof.FILE):
+        if await watcher.is_held_by_other(claim, claim.proof or DomainProof.FILE, call.intent):
             raise name_taken(
                 f"another app has {claim.domain}, and its record is still in DNS; remove the "
                 "verification records that do not belong to this app, then try again"
@@ -349,7 +349,7 @@ class Domains(Endpoints, tag="domains"):
         limit = self._gateway.settings.timeouts.response_headers * _CHECK_SHARE_OF_TIMEOUT
         try:
             async with asyncio.timeout(limit):
-                await watcher.check(key)
+                await watcher.check(key, call.intent)
                 # Anyone can claim a domain, so only its holder may affect its certificate.
                 if name_holder(store.state, domain) == app_id:
                     await self._gateway.extensions.statuses.recheck(domain)

@@ -8,13 +8,14 @@ from smartgw.features.apps.queries import app_tenant, name_holder
 from smartgw.features.certificates.supplied.records import SuppliedCertificate
 from smartgw.features.gateways.listeners.records import BINDINGS, ListenerBinding
 from smartgw.state.config_state import ConfigState, StateChange
-from smartgw.state.interface import ChangeRefused, authorship
+from smartgw.state.interface import ChangeRefused, Intent
 
 
-def check_owners(state: ConfigState, change: StateChange, base_domains: Collection[str]) -> None:
+def check_owners(
+    state: ConfigState, change: StateChange, intent: Intent, base_domains: Collection[str]
+) -> None:
     """Raise ChangeRefused if a tenant's record is for someone else's listener or hostname."""
-    author = authorship()
-    if author is None or author.permissions.can_access(None):
+    if intent.permissions.can_access(None):
         return
     for record in change.values():
         if isinstance(record, SuppliedCertificate) and record.listener is None:

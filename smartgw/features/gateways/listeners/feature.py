@@ -9,7 +9,6 @@ from smartgw.control.context import Context
 from smartgw.control.feature import Feature, PathParameter, Tag
 from smartgw.features.gateways.data.topics import PORTS, PortUpdate
 from smartgw.features.gateways.listeners.api import ListenersApi, listener_routes
-from smartgw.features.gateways.listeners.checks import check_owners
 from smartgw.features.gateways.listeners.records import BINDINGS, ListenerBinding, binding_key
 from smartgw.state.config_state import ConfigState, StateDiff
 from smartgw.state.problems import CHANGE_NOT_APPLIED
@@ -30,10 +29,6 @@ class ListenersFeature(Feature):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
         self._findings: Sequence[Finding] = ()
-        if context.store is not None:
-            context.store.checks.append(
-                lambda state, change: check_owners(state, change, context.settings.base_domains)
-            )
 
     def routes(self) -> Iterable[BoundOperation]:
         return (*listener_routes(self.context), *ListenersApi(self.context).routes())

@@ -131,7 +131,7 @@ class RotationApi(Endpoints, tag="gateways"):
                 )
             return change
 
-        committed = await store_of(self._context).commit(start)
+        committed = await store_of(self._context).commit(start, call.intent)
         if committed.change:
             details = body.model_dump(exclude={"backup_signer"})
             await self._context.audit.record(call, "keys.rotate", {}, None, details)
@@ -181,7 +181,7 @@ class RotationApi(Endpoints, tag="gateways"):
                 raise BadBody(("/keys", str(error))) from None
             return {key_of(machine): replace(machine, other_keys=keys)}
 
-        await store_of(self._context).commit(add)
+        await store_of(self._context).commit(add, call.intent)
         return Reply(status=204)
 
 

@@ -17,7 +17,7 @@ from smartgw.features.certificates.feature import CertificatesFeature
 from smartgw.features.gateways.records import INSTALLATION_KEY, Rotation
 from smartgw.settings.keys import load_encryptor
 from smartgw.state.config_state import ENCRYPTED, ConfigState
-from smartgw.state.interface import ChangeRefused, Conflict, StateUnavailable
+from smartgw.state.interface import BY_GATEWAY, ChangeRefused, Conflict, StateUnavailable
 from smartgw.state.kinds import map_secrets
 from smartgw.state.store import JetStreamStore
 from smartgw.telemetry.problem import Finding, Severity
@@ -128,7 +128,7 @@ class Reencryption(BackgroundService):
         if (stored := store.state.stored(key)) is not None:
             record = map_secrets(stored.record, encryptor.reseal)
             if record != stored.record:
-                await store.write(record, stored.revision)
+                await store.write(record, stored.revision, intent=BY_GATEWAY)
         elif self._certificates.service is not None:
             await self._certificates.service.reencrypt(key)
 

@@ -28,7 +28,7 @@ from smartgw.features.hosts.cache import HostsFolder
 from smartgw.features.hosts.tunnels.keys import KeyTracker
 from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.disk.folder import BundleFolder
-from smartgw.state.interface import ChangeRefused, Conflict, StateUnavailable
+from smartgw.state.interface import BY_GATEWAY, ChangeRefused, Conflict, StateUnavailable
 from smartgw.state.kinds import key_of
 from smartgw.telemetry.problem import Finding
 from smartgw_hosts.protocol.identity import PublicKey
@@ -120,7 +120,7 @@ class RotationService(BackgroundService):
         while store is not None and self._has_work():
             try:
                 if store.live and self._plan(store.state):
-                    await store.commit(self._plan)
+                    await store.commit(self._plan, BY_GATEWAY)
                     await asyncio.sleep(0.01)
                     continue
             except (ChangeRefused, Conflict, StateUnavailable) as error:

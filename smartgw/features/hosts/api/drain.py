@@ -23,7 +23,7 @@ from smartgw.features.hosts.api.hosts import HostsApi, unknown_host
 from smartgw.features.hosts.in_flight import GatewayRequests, InFlightCounter, last_host_warning
 from smartgw.features.hosts.known_hosts import KnownHosts
 from smartgw.features.hosts.records import DRAINS, MAX_DRAINS, HostDrain, HostId
-from smartgw.state.interface import ChangeRefused, Conflict, StateStore, StateUnavailable
+from smartgw.state.interface import ChangeRefused, Conflict, Intent, StateStore, StateUnavailable
 from smartgw_hosts.tunnel.inventory import split_host_id
 
 CONFIRM_SECONDS: Final = 5.0
@@ -241,7 +241,7 @@ class DrainApi(Endpoints, tag="gateway"):
     async def _drain_host(self, call: ApiRequest, drain: HostDrain, *, undo: bool) -> Reply:
         host = self._hosts.find(drain.host_id) if self._is_local(drain) else None
         before = None if host is None else {"state": str(host.state)}
-        shared = await self._apply(drain, undo=undo)
+        shared = await self._apply(drain, call.intent, undo=undo)
         result = {"host": drain.host_id, "cluster": drain.cluster, "drained": not undo}
         action = "drain.undo" if undo else "drain"
         subject = {"host_id": drain.host_id}
@@ -281,13 +281,13 @@ class DrainApi(Endpoints, tag="gateway"):
             )
         return HostDrain(clusters.pop(), host_id)
 
-    async def _apply(self, drain: HostDrain, *, undo: bool) -> bool:
+    async def _apply(self, drain: HostDrain, intent: Intent, *, undo: bool) -> bool:
         """Store a drain or remove it. Return False if it applies to this gateway only."""
         durable = self._gateway.store
         shared = False
         if durable is not None:
             try:
-                await _store_drain(durable, drain, undo=undo)
+                await _store_drain(durable, drain, intent, undo=undo)
                 shared = True
             except StateUnavailable as error:
                 # An operator must be able to drain a bad host even during a NATS outage.
@@ -316,7 +316,9 @@ class DrainApi(Endpoints, tag="gateway"):
         return sorted(name for name in waiting if name.startswith(f"{drain.cluster}/"))
 
 
-async def _store_drain(durable: StateStore, drain: HostDrain, *, undo: bool) -> None:
+async def _store_drain(
+    durable: StateStore, drain: HostDrain, intent: Intent, *, undo: bool
+) -> None:
     """Write or delete the record of a drain. Raises StateUnavailable, ChangeRefused, ApiError."""
     desired = durable.state
     if not undo and drain.key not in desired.records and len(desired.listed(DRAINS)) >= MAX_DRAINS:
@@ -327,6 +329,9 @@ async def _store_drain(durable: StateStore, drain: HostDrain, *, undo: bool) -> 
             "longer exist",
         )
     try:
-        await (durable.delete(drain.key) if undo else durable.write(drain))
+        if undo:
+            await durable.delete(drain.key, intent=intent)
+        else:
+            await durable.write(drain, intent=intent)
     except Conflict:
         raise conflict_error() from None

@@ -18,7 +18,7 @@ from smartgw.features.hosts.api.models import (
 from smartgw.features.hosts.going_back import enrollment_to_store
 from smartgw.features.hosts.records import BY_WILDCARD_TENANT, ENROLLMENTS, enrollment_key
 from smartgw.state.config_state import ConfigState
-from smartgw.state.interface import authorship
+from smartgw.state.interface import Intent
 from smartgw.state.kinds import key_of
 from smartgw.state.lookups import BY_APP
 from smartgw_hosts.protocol.enrollment import Enrollment
@@ -33,9 +33,9 @@ def enrollment_of(cluster: str, host_id: str, body: EnrollmentWrite) -> Enrollme
     return Enrollment(host_id, key, cluster, apps, expires)
 
 
-def with_creator(enrollment: Enrollment) -> Enrollment:
-    """Attribute an enrollment to the current API call."""
-    if (call := authorship()) is None:
+def with_creator(enrollment: Enrollment, intent: Intent) -> Enrollment:
+    """Attribute an enrollment to the author of its change."""
+    if (call := intent.author) is None:
         return enrollment
     return replace(enrollment, created_by=call.author, creator_tokens=call.tokens)
 
@@ -81,9 +81,13 @@ ENROLLMENTS_API = Resource(
     path="/api/v3/enrollments/{cluster}/{host_id}",
     tag="enrollments",
     key=enrollment_key,
-    make=lambda cluster, host_id, body: with_creator(enrollment_of(cluster, host_id, body)),
-    merge=lambda state, enrollment, named: enrollment_to_store(
-        state, enrollment, sets_expiry="expires" in named, now=time.time()
+    make=enrollment_of,
+    merge=lambda state, enrollment, named, intent: enrollment_to_store(
+        state,
+        with_creator(enrollment, intent),
+        intent,
+        sets_expiry="expires" in named,
+        now=time.time(),
     ),
     body=EnrollmentWrite,
     model=EnrollmentResource,

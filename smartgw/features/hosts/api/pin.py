@@ -24,7 +24,7 @@ from smartgw.control.api.resources import name_taken, store_of
 from smartgw.control.api.responses import newer_version
 from smartgw.control.context import Context
 from smartgw.features.apps.deleted import get_marker, was_deleted
-from smartgw.features.apps.placement import changing_owner, check_known
+from smartgw.features.apps.placement import check_known
 from smartgw.features.apps.queries import get_app
 from smartgw.features.apps.records import App, app_key
 from smartgw.features.hosts.dialed import TunneledHosts
@@ -158,13 +158,13 @@ class PinApi(Endpoints, tag="apps"):
                 and not await self.has_hosts(app_id)
             ):
                 # A separate change, because rolling back an app's creation deletes the app.
-                if (await store.commit(register)).change:
+                if (await store.commit(register, call.intent)).change:
                     subject = {"app_id": app_id}
                     await context.audit.record(
                         call, "app.create", subject, before=None, after={"owner": None}
                     )
-                with changing_owner():
-                    pinned = bool((await store.commit(pin)).change)
+                move = replace(call.intent, moves_apps=True)
+                pinned = bool((await store.commit(pin, move)).change)
         except NameTaken as error:
             raise name_taken(call, store.state, error, "/label") from None
         except Conflict:

@@ -38,6 +38,7 @@ from smartgw.features.hosts.registration import POLICY_REFUSED
 from smartgw.features.hosts.tunnels.feature import TunnelsFeature
 from smartgw.state.config_state import ConfigState
 from smartgw.state.interface import (
+    BY_GATEWAY,
     ChangeRefused,
     Conflict,
     NameTaken,
@@ -218,12 +219,12 @@ class LabelsFeature(Feature):
             token_id=request.grantor,
             cluster=self.context.settings.cluster,
         )
-        if (await store.commit(plan)).change:
+        if (await store.commit(plan, BY_GATEWAY)).change:
             _log.info("agent %s added %s to app %a", request.agent_id, hostname, app_id)
 
     async def _write_update(self, store: StateStore, app_id: str) -> None:
         update = self._updates.get(app_id)
-        if update is not None and (await store.commit(update.change)).change:
+        if update is not None and (await store.commit(update.change, BY_GATEWAY)).change:
             _log.info("the label smartgw.%s changed app %a", update.label, app_id)
 
     async def _release(self, store: StateStore, policy: LabelSettings) -> None:
@@ -233,7 +234,9 @@ class LabelsFeature(Feature):
         for held in self.unused:
             if all(held.hostname in report.unused_hostnames for report in siblings.reports()):
                 try:
-                    released = await store.commit(partial(release, key=held.key, policy=policy))
+                    released = await store.commit(
+                        partial(release, key=held.key, policy=policy), BY_GATEWAY
+                    )
                 except ChangeRefused, Conflict, NameTaken, StateUnavailable:
                     return  # retried in the next round
                 if released.change:

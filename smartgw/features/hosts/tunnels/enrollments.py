@@ -30,7 +30,7 @@ from smartgw.features.hosts.tunnels.joining import (
 from smartgw.features.hosts.tunnels.replicas import Siblings
 from smartgw.routing.grants import host_grant
 from smartgw.state.config_state import ConfigState, StateChange
-from smartgw.state.interface import Conflict, StateUnavailable
+from smartgw.state.interface import BY_GATEWAY, Conflict, StateUnavailable
 from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.messages import (
@@ -87,7 +87,7 @@ class JoinTokens:
             return {} if current is None else {record_key: current.revoke(key)}
 
         try:
-            await store.commit(plan)
+            await store.commit(plan, BY_GATEWAY)
         except StateUnavailable as error:
             raise HandshakeRefused(
                 HandshakeReason.STATE_UNAVAILABLE, f"{error}; try again"

@@ -37,6 +37,7 @@ from smartgw.settings.gateway import Settings
 from smartgw.settings.values import split_host_port
 from smartgw.state.config_state import ConfigState, Stored
 from smartgw.state.interface import (
+    BY_GATEWAY,
     ChangeRefused,
     Conflict,
     StateStore,
@@ -295,8 +296,8 @@ async def update_token(
     if ended := {host_id for host_id, _ in set(token.hosts) - set(changed.hosts)}:
         for drain in list(durable.state.listed_records(DRAINS, HostDrain)):
             if drain.cluster == token.cluster and split_host_id(drain.host_id)[0] in ended:
-                await durable.delete(drain.key)
-    await durable.write(changed, stored.revision)
+                await durable.delete(drain.key, intent=BY_GATEWAY)
+    await durable.write(changed, stored.revision, intent=BY_GATEWAY)
 
 
 def _with_host(

@@ -4,6 +4,7 @@ import contextlib
 import re
 import time
 from collections.abc import Callable, Iterable
+from dataclasses import replace
 from functools import partial
 from itertools import islice
 from typing import Any, Final, Protocol
@@ -67,7 +68,6 @@ from smartgw.features.rollouts.writes import (
     initial_records,
     next_id,
     split,
-    written_by,
 )
 from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.interface import (
@@ -75,11 +75,9 @@ from smartgw.state.interface import (
     ChangeOwners,
     ChangePlan,
     Committed,
+    Intent,
     StateStore,
     StateUnavailable,
-    authorship,
-    review_change,
-    without_authorship,
 )
 from smartgw.state.kinds import kind_at, kind_of, path_of
 from smartgw.state.tenant_queue import TenantExecutor
@@ -178,6 +176,7 @@ class RolloutsApi(Endpoints, tag="changes"):
         )
         strategy = strategy.model_copy(update={"approvals": required_approvals})
         limited_to = call.service.permissions.tenants
+        intent = replace(call.intent, rollout="")
         created: Rollout | None = None
 
         def pin(desired: ConfigState) -> StateChange:
@@ -186,8 +185,7 @@ class RolloutsApi(Endpoints, tag="changes"):
             change = desired.effective_change(plan(desired))
             # Repeat the checks in the write that pins the change. Otherwise, concurrent rollouts
             # could together exceed a quota.
-            for check in durable.checks:
-                check(desired, change)
+            durable.rules.check(desired, change, intent)
             facts, rest = split(desired, change)
             check_nothing_opens(desired, facts)
             if not rest:
@@ -214,19 +212,18 @@ class RolloutsApi(Endpoints, tag="changes"):
             )
             if not call.can_access(None):
                 check_rollout_quota(desired, tenants or ())
-            return {**facts, **initial_records(desired, created, rest)}
+            return {**facts, **initial_records(desired, created, rest, intent)}
 
-        with written_by():
-            # Don't start a rollout whose change could not be stored on completion.
-            preview = await durable.commit(plan, dry_run=True)
-            if rollouts.lease is not None and not dry_run:
-                await rollouts.lease.claim()  # fail early if no leader can be elected
-            if not dry_run:
-                await _store_markers_and_revocations(durable, preview, pin)
-            stored = await durable.commit(pin, dry_run=dry_run)
+        # Don't start a rollout whose change could not be stored on completion.
+        preview = await durable.commit(plan, intent, dry_run=True)
+        if rollouts.lease is not None and not dry_run:
+            await rollouts.lease.claim()  # fail early if no leader can be elected
+        if not dry_run:
+            await _store_markers_and_revocations(durable, preview, pin, intent)
+        stored = await durable.commit(pin, intent, dry_run=dry_run)
         # Report the effects of the whole change, not only of the part that is already stored.
-        review_change(preview.before, preview.change)
-        if created is not None and (author := authorship()) is not None:
+        intent.review(preview.before, preview.change)
+        if created is not None and (author := call.intent.author) is not None:
             author.rollout = created.id
         view = None if created is None else self._view(call, created)
         return Committed(stored.generation, preview.before, preview.change), view
@@ -348,7 +345,7 @@ class RolloutsApi(Endpoints, tag="changes"):
         try:
             await durable.sync()
             before = self._find(call)
-            after = await advance(durable, before.id, apply_action) or before
+            after = await advance(durable, before.id, apply_action, call.intent) or before
         except ActionRejected as rejection:
             raise ApiError(409, rejection.reason, str(rejection)) from None
         if after != before:
@@ -361,7 +358,7 @@ class RolloutsApi(Endpoints, tag="changes"):
             # The details name a gateway, which tenants may not see.
             tenants = () if details else after.tenants or ()
             owners = ChangeOwners({*tenants}, apps_of_keys(after.keys))
-            if (author := authorship()) is not None:
+            if (author := call.intent.author) is not None:
                 author.rollout = after.id
             await self._audit.record(call, f"rollout.{action}", subject, *snapshots, owners=owners)
         return Reply(self._view(call, after))
@@ -443,7 +440,7 @@ def _choose_gateways(
 
 
 async def _store_markers_and_revocations(
-    durable: StateStore, preview: Committed, pin: ChangePlan
+    durable: StateStore, preview: Committed, pin: ChangePlan, intent: Intent
 ) -> None:
     """Store what must precede the rollout that `pin` creates for the previewed change."""
     created_records = {
@@ -452,16 +449,16 @@ async def _store_markers_and_revocations(
 
     def revoke(desired: ConfigState) -> StateChange:
         # The first wave already serves a new app, long before its record is stored.
-        revoked = revoke_former_grants(desired, created_records)
+        revoked = revoke_former_grants(desired, created_records, intent)
         return dict(islice(revoked.items(), MAX_CHANGE))
 
     if rollout_markers(preview.before, preview.change) or revoke(preview.before):
         # These may not fit in the rollout's batch, so check it and store them first.
-        await durable.commit(pin, dry_run=True)
-        with without_authorship():
-            await durable.commit(lambda desired: rollout_markers(desired, preview.change))
-            while (await durable.commit(revoke)).change:
-                pass
+        await durable.commit(pin, intent, dry_run=True)
+        by_gateway = replace(intent, author=None)
+        await durable.commit(lambda desired: rollout_markers(desired, preview.change), by_gateway)
+        while (await durable.commit(revoke, by_gateway)).change:
+            pass
 
 
 def _plan(progress: RolloutProgress, state: RolloutState) -> list[dict[str, str]]:

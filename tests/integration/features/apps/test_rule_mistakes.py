@@ -5,6 +5,7 @@ import time
 
 from smartgw.features.apps.feature import AppsFeature
 from smartgw.features.apps.records import Policy, RulesHead
+from smartgw.state.interface import BY_GATEWAY
 from tests.support.in_process.gateway import in_process_gateway
 
 DENY = {"plugins": [{"ip_filter": {"deny": ["::ffff:10.0.0.1"]}}]}
@@ -44,7 +45,7 @@ async def test_new_mistakes_are_refused_and_stored_ones_are_reported() -> None:
             Policy("default", "staff", policy),
         )
         for record in stored:
-            await store.write(record, 0)
+            await store.write(record, 0, intent=BY_GATEWAY)
         await gateway.core.settle()
         assert (await gateway.request("GET /admin", host="shop.apps.test")).status == 403
         for line, body, _ in writes:

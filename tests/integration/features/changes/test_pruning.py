@@ -8,6 +8,7 @@ import pytest
 
 from smartgw.features.apps.records import app_key
 from smartgw.features.changes.managers import INVENTORIES, ManagedRecords, Manager
+from smartgw.state.interface import BY_GATEWAY
 from tests.support.in_process.gateway import BASE_DOMAIN, InProcessGateway, in_process_gateway
 
 GUARD = {"plugins": [{"ip_filter": {"allow": ["198.51.100.0/24"]}}]}
@@ -64,7 +65,7 @@ async def test_a_record_of_unknown_provenance_is_pruned_only_by_force(
     manager, store = Manager("git"), gateway.core.store
     keys = [app_key("first"), app_key("old")]
     stored_by_0_1_0 = ManagedRecords(manager, zlib.compress("\n".join(keys).encode()))
-    await store.commit(lambda _: {manager.inventory_key: stored_by_0_1_0})
+    await store.commit(lambda _: {manager.inventory_key: stored_by_0_1_0}, BY_GATEWAY)
     await apply(gateway, files({"old": {}, "new": {}}))
 
     # Version 0.1.0 must find the same keys.

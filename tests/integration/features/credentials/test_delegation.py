@@ -9,6 +9,7 @@ import pytest_asyncio
 from smartgw.control.api.models import WARNINGS_HEADER
 from smartgw.features.credentials.tokens import api
 from smartgw.features.credentials.tokens.records import ApiToken, token_key
+from smartgw.state.interface import BY_GATEWAY
 from tests.support.in_process.gateway import in_process_gateway
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
@@ -56,7 +57,9 @@ async def test_only_a_customers_token_outlives_an_old_backends(gateway, lifetime
     backend = await create(gateway, name, permissions=["read", "write", "admin"])
     now = time.time()
     record = gateway.core.state.get(token_key(name), ApiToken)
-    await gateway.core.store.write(replace(record, created=now + 60 - lifetime, expires=now + 60))
+    await gateway.core.store.write(
+        replace(record, created=now + 60 - lifetime, expires=now + 60), intent=BY_GATEWAY
+    )
 
     customer = await create(
         gateway, f"{name}-customer", backend, tenant="rival", permissions=["read"]
@@ -67,7 +70,7 @@ async def test_only_a_customers_token_outlives_an_old_backends(gateway, lifetime
     token = state.get(token_key(f"{name}-customer"), ApiToken)
     assert token.ends - token.created == pytest.approx(expected, abs=1)
     assert state.get(token_key(f"{name}-platform"), ApiToken).ends == pytest.approx(now + 60, abs=1)
-    await gateway.core.store.write(replace(record, expires=now - 1))
+    await gateway.core.store.write(replace(record, expires=now - 1), intent=BY_GATEWAY)
     assert (await gateway.call("GET whoami", token=backend)).status == 401
     assert (await gateway.call("GET apps/blog", token=customer)).status == 200
     await gateway.ok(f"DELETE tokens/{name}-customer")

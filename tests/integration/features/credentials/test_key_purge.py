@@ -4,6 +4,7 @@ import time
 
 from smartgw.features.credentials.keys.api import REVOKED_RETENTION_SECONDS
 from smartgw.proxy.auth.api_keys import ApiKey
+from smartgw.state.interface import BY_GATEWAY
 from smartgw.state.kinds import key_of
 from tests.support.in_process.gateway import in_process_gateway
 
@@ -19,7 +20,7 @@ async def test_a_new_key_deletes_only_the_keys_whose_retention_has_ended():
         store = gateway.core.store
         await gateway.ok("PUT apps/shop", {})
         for key in keys:
-            await store.write(key)
+            await store.write(key, intent=BY_GATEWAY)
 
         await gateway.ok("POST keys", {"apps": ["shop"]})
 

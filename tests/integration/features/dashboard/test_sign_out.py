@@ -34,7 +34,7 @@ async def test_the_shared_state_ends_only_that_session(gateway, creator, monkeyp
 
 
 async def test_without_the_shared_state_the_session_still_ends_here(gateway, monkeypatch):
-    async def fail(plan):
+    async def fail(plan, intent):
         raise StateUnavailable("no connection")
 
     monkeypatch.setattr(gateway.core.store, "commit", fail)

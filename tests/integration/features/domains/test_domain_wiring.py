@@ -21,6 +21,7 @@ from smartgw.features.domains.records import ClusterCheck, DomainClaim, get_clai
 from smartgw.features.gateways.clusters.feature import ClustersFeature
 from smartgw.routing.clusters.view import ClusterView, Mode
 from smartgw.state.config_state import ConfigState, StateChange
+from smartgw.state.interface import BY_GATEWAY
 from smartgw.state.kinds import key_of
 from smartgw_hosts.ownership.clusters import parse
 from tests.support.api import issuer as issuing
@@ -126,7 +127,7 @@ async def domain(gateway: InProcessGateway) -> AsyncIterator[Domain]:
     # Otherwise each change of the directory would check the claims of earlier tests again.
     assert gateway.core.store is not None
     await gateway.core.store.commit(
-        lambda state: dict.fromkeys(map(key_of, state.all_of(DomainClaim)))
+        lambda state: dict.fromkeys(map(key_of, state.all_of(DomainClaim))), BY_GATEWAY
     )
 
 
@@ -281,7 +282,7 @@ async def test_enough_of_the_listed_clusters_must_find_a_proof(
         with pytest.MonkeyPatch.context() as patch:
             list_clusters(domain, patch, clusters.split())
             await domain.publish(await domain.claim("shop"), "txt")
-            await store.commit(add_results)
+            await store.commit(add_results, BY_GATEWAY)
             assert await domain.check("shop") == state
 
 

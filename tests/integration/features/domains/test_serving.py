@@ -11,6 +11,7 @@ from smartgw.features.domains.lifecycle import ClaimState
 from smartgw.features.domains.records import get_claim
 from smartgw.features.domains.service import DomainWatcher
 from smartgw.state.going_back import go_back
+from smartgw.state.interface import BY_GATEWAY
 from smartgw.state.kinds import key_of
 from tests.support.api import issuer as issuing
 from tests.support.in_process.gateway import in_process_gateway
@@ -65,7 +66,7 @@ class Domain:
         return await self.gateway.ok("POST changes", change)
 
     async def set_state(self, state):
-        await self.gateway.core.store.write(replace(self.claim, state=state))
+        await self.gateway.core.store.write(replace(self.claim, state=state), intent=BY_GATEWAY)
         await self.gateway.core.settle()
 
     async def visit(self, target="/"):

@@ -14,7 +14,7 @@ from smartgw.features.rollouts import service
 from smartgw.features.rollouts.machine import RolloutMachine
 from smartgw.features.rollouts.records import RolloutState, active_rollouts, rollout_in
 from smartgw.proxy.plugins.scrypt import hash_password
-from smartgw.state.interface import StateUnavailable
+from smartgw.state.interface import BY_GATEWAY, StateUnavailable
 from tests.support.in_process.gateway import BASE_DOMAIN, in_process_gateway, until
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
@@ -71,7 +71,9 @@ async def roll_back(gateway, rollout_id, ending="abort"):
         await gateway.ok(f"POST rollouts/{rollout_id}/abort", {})
     else:
         store = gateway.core.store
-        await service.advance(store, rollout_id, lambda machine, _: machine.roll_back("errors"))
+        await service.advance(
+            store, rollout_id, lambda machine, _: machine.roll_back("errors"), BY_GATEWAY
+        )
     return await ended(gateway, rollout_id)
 
 
@@ -180,7 +182,7 @@ async def test_a_rollback_that_version_0_2_began_ends(gateway, state, why):
         machine.roll_back(why)
         machine.progress = machine.progress.model_copy(update={"state": state})
 
-    await service.advance(gateway.core.store, rollout_id, begin)
+    await service.advance(gateway.core.store, rollout_id, begin, BY_GATEWAY)
     assert (await ended(gateway, rollout_id))["state"] == "rolled_back"
     assert await visit(gateway, "begun") == "old"
 
@@ -233,10 +235,10 @@ async def test_a_rollback_that_keeps_failing_ends_and_says_so(gateway, monkeypat
 async def test_a_failing_step_is_reported_and_holds_up_no_other_rollout(gateway, monkeypatch):
     advance, failing = service.advance, await stage(gateway, "failing", page("old"), page("new"))
 
-    async def advance_others(store, rollout_id, events):
+    async def advance_others(store, rollout_id, events, intent):
         if rollout_id == failing:
             raise StateUnavailable("the disk is slow")
-        return await advance(store, rollout_id, events)
+        return await advance(store, rollout_id, events, intent)
 
     def problems():
         return [str(each.facts) for each in gateway.core.health.findings()]
@@ -258,5 +260,5 @@ async def test_a_slow_check_is_not_blamed_on_nats(gateway, monkeypatch):
 
     monkeypatch.setattr("smartgw.state.store.CHANGE_TIMEOUT", 0.2)
     with pytest.raises(StateUnavailable, match="checking the change took"):
-        await store.commit(slow_plan)
+        await store.commit(slow_plan, BY_GATEWAY)
     assert not [*store.findings()]

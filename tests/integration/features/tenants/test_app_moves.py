@@ -8,6 +8,7 @@ import pytest_asyncio
 
 from smartgw.features.hosts.records import ENROLLMENTS, TOKENS
 from smartgw.features.hosts.tokens import EnrollmentToken
+from smartgw.state.interface import BY_GATEWAY
 from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.identity import PublicKey
 from tests.support.in_process.gateway import in_process_gateway
@@ -32,7 +33,7 @@ async def new_app(gateway, tenant="seller"):
 
 async def join(gateway, host, role, *apps):
     token = EnrollmentToken(f"join-{host}-{apps[0]}", "0" * 64, apps, 1, 4e9, cluster="east")
-    await gateway.core.store.write(replace(token, role=role).enroll(host, KEY))
+    await gateway.core.store.write(replace(token, role=role).enroll(host, KEY), intent=BY_GATEWAY)
 
 
 async def enroll(gateway, host, *apps):

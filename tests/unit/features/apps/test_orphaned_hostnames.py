@@ -13,6 +13,7 @@ from smartgw.features.domains.lifecycle import ClaimState
 from smartgw.features.domains.records import DomainClaim
 from smartgw.routing.table import PlatformUpdate, RoutingTable
 from smartgw.state.config_state import ConfigState, StateChange, linked_kinds
+from smartgw.state.interface import BY_GATEWAY
 from smartgw.state.kinds import Record, key_of
 
 
@@ -34,7 +35,7 @@ class Gateway:
     def apply(self, change: StateChange) -> None:
         complete = dict(change)
         for hook in filter(None, (kind.implied for kind in linked_kinds())):
-            complete |= hook(self.state, change)
+            complete |= hook(self.state, change, BY_GATEWAY)
         self.state, difference = self.state.with_change(complete)
         for changed in changed_apps(difference):
             update = routing_update(self.state, changed)

@@ -5,7 +5,6 @@ from dataclasses import replace
 import pytest
 
 from smartgw.features.apps.placement import (
-    changing_owner,
     check_known,
     check_placement,
     check_same_owner,
@@ -15,7 +14,7 @@ from smartgw.features.apps.placement import (
 from smartgw.features.apps.records import App, app_key
 from smartgw.routing.clusters.view import ClusterView, Mode
 from smartgw.state.config_state import ConfigState
-from smartgw.state.interface import ChangeRefused
+from smartgw.state.interface import BY_GATEWAY, ChangeRefused, Intent
 from tests.support.in_process.scripted_router import view_owned_by
 
 UNPINNED = App("shop")
@@ -23,10 +22,10 @@ PINNED = App("shop", owner="c1", owner_epoch=2)
 MOVING = replace(PINNED, owner_epoch=3, moving_to="c2")
 
 
-def write(before: App | None, after: App | None) -> None:
+def write(before: App | None, after: App | None, intent: Intent = BY_GATEWAY) -> None:
     key = app_key("shop")
     state, _ = ConfigState().with_change({key: before})
-    check_placement(view_owned_by("c2"), state, {key: after})
+    check_placement(view_owned_by("c2"), state, {key: after}, intent)
 
 
 @pytest.mark.parametrize(
@@ -56,8 +55,7 @@ def test_a_write_that_keeps_the_placement_is_accepted(
     ],
 )
 def test_any_other_write_needs_a_move(before: App, after: App | None, message: str) -> None:
-    with changing_owner():
-        write(before, after)
+    write(before, after, Intent(None, moves_apps=True))
     with pytest.raises(ChangeRefused, match=message) as refused:
         write(before, after)
     assert refused.value.reason == "needs_move"

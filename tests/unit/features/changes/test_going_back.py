@@ -38,6 +38,7 @@ from smartgw.settings.guards import safe_fallbacks
 from smartgw.state.buckets import BucketKind
 from smartgw.state.config_state import ConfigState, Draft, KeyValueEntry
 from smartgw.state.going_back import go_back
+from smartgw.state.interface import BY_GATEWAY
 from smartgw.state.kinds import encode, key_of, path_of
 from smartgw.state.settings import SharedSettings, stored_settings
 from smartgw_hosts.protocol.enrollment import Enrollment
@@ -413,7 +414,7 @@ def test_a_forced_rollback_keeps_what_a_later_change_has_closed(seeds):
         undone = {
             key_of(each): each.content if isinstance(each, RulesHead) else each for each in older
         }
-        result, _ = desired.with_change(with_later_guards(desired, rollback, undone))
+        result, _ = desired.with_change(with_later_guards(desired, rollback, undone, BY_GATEWAY))
         assert not result.index(CLOSED_RECORDS), f"seed {seed} stores a 503"
         versions = (verdicts(each, pages) for each in (result, state(first), state(older), desired))
         names_policy = any(dump(TEAM) in each[1].content for each in (first, older, newest))

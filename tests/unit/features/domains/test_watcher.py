@@ -20,9 +20,13 @@ from smartgw.features.domains.proofs import (
 )
 from smartgw.features.domains.records import DomainClaim, DomainProber, get_claim
 from smartgw.features.domains.service import MAX_CONCURRENT_CHECKS, MAX_REQUESTED, DomainWatcher
-from smartgw.state.config_state import StateDiff, Stored
-from smartgw.state.interface import AUTHORSHIP, Authorship, Conflict, StateUnavailable, authorship
-from smartgw.state.kinds import Record, key_of
+from smartgw.state.config_state import StateDiff
+from smartgw.state.interface import (
+    BY_GATEWAY,
+    Conflict,
+    StateUnavailable,
+)
+from smartgw.state.kinds import key_of
 from tests.support.domains.stores import WatchedStore
 from tests.support.processes.servers import WAIT_TIMEOUT
 
@@ -87,7 +91,7 @@ class WatcherHarness:
     async def run_checks(self, *clusters: str, app_id: str = "shop") -> ClaimState:
         """Run a check in each cluster and return the resulting state."""
         for name in clusters or tuple(self.watchers):
-            await self.watchers[name].run_check(self.get_claim(app_id))
+            await self.watchers[name].run_check(self.get_claim(app_id), BY_GATEWAY)
         return self.get_claim(app_id).state
 
     async def stop(self) -> None:
@@ -136,7 +140,7 @@ async def test_a_recent_result_that_could_not_be_stored_is_not_computed_again(
             with pytest.raises(StateUnavailable):
                 await harness.run_checks()
     harness.now += delay
-    await harness.watchers["eu"].run_check(harness.get_claim(), requested=requested)
+    await harness.watchers["eu"].run_check(harness.get_claim(), BY_GATEWAY, requested=requested)
     assert harness.get_claim().state is ClaimState.ACTIVE
     assert harness.dns["eu"].check_count == checks
 
@@ -180,7 +184,7 @@ async def test_a_holder_without_its_record_is_released_unless_it_has_just_change
 
     with patch.object(harness.dns["eu"], "check", check_holder):
         contest = harness.watchers["eu"].is_held_by_other(
-            harness.get_claim("blog"), DomainProof.TXT
+            harness.get_claim("blog"), DomainProof.TXT, BY_GATEWAY
         )
         if meanwhile == "new proof":
             with pytest.raises(Conflict):
@@ -202,7 +206,7 @@ async def test_a_domain_released_during_a_check_is_taken_over() -> None:
     await harness.claim("blog")
     checks = dns.check_count
     dns.answered.clear()
-    check = asyncio.create_task(watcher.run_check(harness.get_claim("blog")))
+    check = asyncio.create_task(watcher.run_check(harness.get_claim("blog"), BY_GATEWAY))
     await asyncio.sleep(0)
     # Answer the check of the new claim, but not the following check of the holder's proof.
     dns.answered.set()
@@ -221,7 +225,7 @@ async def test_slow_check_does_not_undo_a_newer_result() -> None:
     dns, watcher = harness.dns["eu"], harness.watchers["eu"]
     await harness.claim()
     dns.answered.clear()
-    slow = asyncio.create_task(watcher.run_check(harness.get_claim()))
+    slow = asyncio.create_task(watcher.run_check(harness.get_claim(), BY_GATEWAY))
     await asyncio.sleep(0)
     assert dns.check_count == 1
     harness.now += 1
@@ -234,7 +238,7 @@ async def test_slow_check_does_not_undo_a_newer_result() -> None:
         lambda: 1,
         lambda: harness.now,
     )
-    await second.run_check(harness.get_claim())
+    await second.run_check(harness.get_claim(), BY_GATEWAY)
     assert harness.get_claim().state is ClaimState.ACTIVE
     dns.answered.set()
     await slow
@@ -250,11 +254,13 @@ async def test_a_requested_check_is_not_lost_to_one_that_began_earlier() -> None
     harness.store.watchers = []  # no other checks, which could hide the loss
     await harness.claim()
     dns.answered.clear()
-    background = asyncio.create_task(watcher.run_check(harness.get_claim()))
+    background = asyncio.create_task(watcher.run_check(harness.get_claim(), BY_GATEWAY))
     await asyncio.sleep(0)
     harness.now += 1
     dns.findings["shop"] = PROVEN
-    requested = asyncio.create_task(watcher.run_check(harness.get_claim(), requested=True))
+    requested = asyncio.create_task(
+        watcher.run_check(harness.get_claim(), BY_GATEWAY, requested=True)
+    )
     await asyncio.sleep(0)
     harness.now += 1
     dns.answered.set()
@@ -286,7 +292,7 @@ async def test_the_claims_of_a_deleted_app_end() -> None:
     assert await harness.run_checks() is ClaimState.RELEASED
     assert harness.get_claim().token == ""
     harness.now += 31 * DAY
-    await harness.watchers["eu"].run_check(harness.get_claim())
+    await harness.watchers["eu"].run_check(harness.get_claim(), BY_GATEWAY)
     assert get_claim(harness.store.state, DOMAIN, "shop") is None
     await harness.stop()
 
@@ -331,7 +337,7 @@ async def test_next_check_is_scheduled_automatically(finding: ProofFinding, wait
     await harness.claim()
     await harness.run_checks()
     dns.findings["shop"] = finding
-    due = await watcher.run_check(harness.get_claim())
+    due = await watcher.run_check(harness.get_claim(), BY_GATEWAY)
     assert due == harness.now + wait
     check_count = dns.check_count
     harness.now = due + 10
@@ -461,31 +467,10 @@ async def test_a_tenant_runs_few_requested_checks_at_once() -> None:
     await harness.claim("blog", tenant="quiet")
     await watcher.stop()  # no scheduled checks
     before = dns.check_count
-    checks = [asyncio.create_task(watcher.check(domain_key(DOMAIN, item))) for item in noisy]
-    await asyncio.create_task(watcher.check(domain_key(DOMAIN, "blog")))
+    checks = [
+        asyncio.create_task(watcher.check(domain_key(DOMAIN, item), BY_GATEWAY)) for item in noisy
+    ]
+    await asyncio.create_task(watcher.check(domain_key(DOMAIN, "blog"), BY_GATEWAY))
     assert dns.check_count - before == MAX_REQUESTED + 1
     for check in checks:
         check.cancel()
-
-
-async def test_the_prober_record_is_not_attributed_to_an_api_call() -> None:
-    """The prober record is not attributed to the API call that started the watcher."""
-    harness = WatcherHarness("eu")
-    author: asyncio.Future[Authorship | None] = asyncio.get_running_loop().create_future()
-
-    class RecordingStore(WatchedStore):
-        async def write(self, record: Record, expect: int | None = None) -> Stored:
-            if isinstance(record, DomainProber) and not author.done():
-                author.set_result(authorship())
-            return await super().write(record, expect)
-
-    harness.store = RecordingStore()
-    watcher = DomainWatcher(harness.store, FakeDns(), "eu", "gw-1", lambda: 1)  # type: ignore[arg-type]
-    harness.store.watchers = [watcher]
-    token = AUTHORSHIP.set(Authorship("deploy", "request-1", "eu/gw-1"))
-    try:
-        await harness.claim()
-        assert await asyncio.wait_for(author, WAIT_TIMEOUT) is None
-    finally:
-        AUTHORSHIP.reset(token)
-        await watcher.stop()

@@ -9,6 +9,7 @@ from smartgw.features.changes.backup.restore import without_ended_invitations
 from smartgw.features.gateways.records import CLUSTERS, Cluster
 from smartgw.features.hosts.tokens import EnrollmentToken
 from smartgw.state.config_state import KeyValueEntry, StateChange
+from smartgw.state.interface import BY_GATEWAY
 from smartgw.state.kinds import Record, encode, key_of
 from tests.support.gateways.gateway import identity_of
 from tests.unit.features.gateways.test_nats_users import state_of
@@ -36,7 +37,7 @@ TOKENS = (UNUSED, FLEET, PARTLY_USED, *UNAFFECTED)
 
 def implied(before: Cluster, after: Cluster | None) -> StateChange:
     assert CLUSTERS.implied is not None
-    return CLUSTERS.implied(state_of(before, *TOKENS), {key_of(before): after})
+    return CLUSTERS.implied(state_of(before, *TOKENS), {key_of(before): after}, BY_GATEWAY)
 
 
 def stored(*records: Record) -> Records:

@@ -4,7 +4,6 @@ import asyncio
 import json
 import random
 from contextlib import ExitStack
-from contextvars import copy_context
 from dataclasses import replace
 from typing import Any
 
@@ -28,7 +27,7 @@ from smartgw.features.tenants.entitlements import Entitlements
 from smartgw.features.tenants.ledger import Ledger
 from smartgw.proxy.auth.api_keys import ApiKey
 from smartgw.state.config_state import ConfigState
-from smartgw.state.interface import AUTHORSHIP, Authorship, ChangeRefused
+from smartgw.state.interface import Authorship, ChangeRefused, Intent
 from smartgw.state.kinds import Record, decode, encode, key_of
 from smartgw.state.tenant_queue import TenantQueue
 from smartgw_hosts.protocol.identity import Identity
@@ -99,10 +98,9 @@ def exceeded_quota(
     """Return the quota that a change exceeds."""
     desired = ConfigState().with_change(keyed(before))[0]
     entitlements = Entitlements(pending=lambda *_: [("r-1", keyed(pending or []))], ledger=Ledger())
-    context = copy_context()
-    context.run(AUTHORSHIP.set, Authorship("ann", "request", "c1/gateway", permissions=permissions))
+    intent = Intent(Authorship("ann", "request", "c1/gateway", permissions=permissions))
     try:
-        context.run(entitlements.check, desired, keyed(change))
+        entitlements.check(desired, keyed(change), intent)
     except QuotaExceeded as error:
         return str(error.extra_fields["quota"])
     return None

@@ -2,7 +2,6 @@
 
 import json
 from collections.abc import Callable
-from contextvars import copy_context
 from types import SimpleNamespace
 from typing import Any, cast
 from unittest.mock import AsyncMock
@@ -30,7 +29,13 @@ from smartgw.features.tenants.ledger import Ledger
 from smartgw.proxy.auth.api_keys import ApiKey
 from smartgw.proxy.auth.jwt import Caller, Role
 from smartgw.state.config_state import ConfigState
-from smartgw.state.interface import AUTHORSHIP, Authorship, ChangeRefused, NameTaken
+from smartgw.state.interface import (
+    BY_GATEWAY,
+    Authorship,
+    ChangeRefused,
+    Intent,
+    NameTaken,
+)
 
 Change = dict[str, Any]
 OK = "ok"
@@ -89,18 +94,13 @@ def outcome(check: Callable[[], object]) -> str:
     return OK
 
 
-def as_author(permissions: Permissions, action: Callable[[], object]) -> Authorship:
-    """Run an action as part of an API call whose token has these permissions."""
-    author = Authorship("ann", "request", "c1/gateway", permissions=permissions)
-    context = copy_context()
-    context.run(AUTHORSHIP.set, author)
-    context.run(action)
-    return author
+def by_token(permissions: Permissions) -> Intent:
+    return Intent(Authorship("ann", "request", "c1/gateway", permissions=permissions))
 
 
 def self_service(before: Change, change: Change, permissions: Permissions = ACME) -> str:
     checks = SelfService(is_hosted="hosted".__eq__, has_file=lambda name: name == "audit.py")
-    return outcome(lambda: as_author(permissions, lambda: checks.check(state(before), change)))
+    return outcome(lambda: checks.check(state(before), change, by_token(permissions)))
 
 
 SUSPENDED = app(state="suspended", hostnames=["shop.example.com"])
@@ -299,22 +299,25 @@ ENTITLEMENTS: dict[str, tuple[Change, Change, str]] = {
 def test_entitlements(name: str) -> None:
     before, change, expected = ENTITLEMENTS[name]
     entitlements = Entitlements(pending=lambda *_: (), ledger=Ledger())
-    assert outcome(lambda: entitlements.check(state(before), change)) == expected
+    assert outcome(lambda: entitlements.check(state(before), change, BY_GATEWAY)) == expected
 
 
 def test_the_cached_app_count_follows_the_state() -> None:
     entitlements = Entitlements(pending=lambda *_: (), ledger=Ledger())
     desired = state(tenant(apps=2) | app())
-    assert outcome(lambda: entitlements.check(desired, app("new"))) == OK
+    assert outcome(lambda: entitlements.check(desired, app("new"), BY_GATEWAY)) == OK
     desired = desired.with_change(app("second"))[0]
-    assert outcome(lambda: entitlements.check(desired, app("new"))) == "not_entitled"
+    assert outcome(lambda: entitlements.check(desired, app("new"), BY_GATEWAY)) == "not_entitled"
     desired = desired.with_change(deleted(app()))[0]
-    assert outcome(lambda: entitlements.check(desired, app("new"))) == OK
+    assert outcome(lambda: entitlements.check(desired, app("new"), BY_GATEWAY)) == OK
 
 
 def test_apps_in_staged_rollouts_count_toward_the_limit() -> None:
     entitlements = Entitlements(pending=lambda *_: [("r-1", app("staged"))], ledger=Ledger())
-    assert outcome(lambda: entitlements.check(state(tenant(apps=1)), app())) == "not_entitled"
+    assert (
+        outcome(lambda: entitlements.check(state(tenant(apps=1)), app(), BY_GATEWAY))
+        == "not_entitled"
+    )
 
 
 READ_ONLY = Permissions(ACME.tenants, frozenset({Permission.READ}))
@@ -437,7 +440,6 @@ def test_record_ownership() -> None:
     ],
 )
 def test_a_write_notes_the_tenants_it_affects(change: Change, expected: set[str | None]) -> None:
-    assert (
-        as_author(UNRESTRICTED, lambda: record_affected_tenants(state(app()), change)).tenants
-        == expected
-    )
+    intent = by_token(UNRESTRICTED)
+    record_affected_tenants(state(app()), change, intent)
+    assert intent.author.tenants == expected

@@ -521,7 +521,7 @@ async def test_concurrent_changes_do_not_starve_each_other(
     """A gateway serializes any number of writes to one zone."""
     write = example.store.write
 
-    async def slow_write(record: Record, expect: int | None = None) -> Stored:
+    async def slow_write(record: Record, expect: int | None = None, **_: object) -> Stored:
         await asyncio.sleep(0.01)
         return await write(record, expect)
 
@@ -796,7 +796,7 @@ async def test_a_partial_update_of_several_zones_is_reported(
     bases = {"base_domains": ("a.test", "b.test")}
     gateway.settings = gateway.settings.model_copy(update=bases)
 
-    async def write_once(record: Record, expect: int | None = None) -> Stored:
+    async def write_once(record: Record, expect: int | None = None, **_: object) -> Stored:
         stored = await write(record, expect)
         api.store.unavailable = isinstance(record, ZoneHead)
         return stored
