@@ -14,3 +14,6 @@ OWNER_HEADER: Final = b"x-smartgw-owner"
 """Header that identifies a 421 response from the write guard."""
 OWNER_UNKNOWN_HEADER: Final = (b"x-smartgw-owner-unknown", b"yes")
 """Response header for a write that was accepted while the owner was unknown."""
+
+RETURNED_BODY_TYPE: Final = b"application/vnd.smartgw.returned-body"
+"""The content type of a host's 502 whose body is that of the request."""

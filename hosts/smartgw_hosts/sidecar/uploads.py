@@ -70,7 +70,10 @@ class UploadBudget(SpoolSpace):
 
 
 class Upload:
-    """A request whose body is being collected. It ends with `send_to`, `abandon` or `release`."""
+    """A request whose body is being collected.
+
+    It ends with `send_to`, `withdraw`, `abandon` or `release`.
+    """
 
     def __init__(
         self, budget: UploadBudget, pool: AppPool, request: RequestHead, head: bytes
@@ -159,14 +162,14 @@ class Upload:
         was_slow = time.monotonic() - self._began_at > _SLOW_SECONDS
         if not (self._is_invited or (was_slow and self._spool.size > _RESENDABLE_BYTES)):
             return await self.pool.connect()
-        # The app may have restarted or become busy meanwhile, and a refusal would lose the upload.
+        # The app may have restarted or become busy meanwhile, and a refusal may lose the upload.
         deadline = time.monotonic() + RESTART_WAIT_SECONDS
         while True:
             pool = self.pool
             try:
                 _, connection = await pool.dial(partial(AppConnection, pool))
             except OSError:
-                if time.monotonic() >= deadline:
+                if pool.is_closed or time.monotonic() >= deadline:
                     raise
                 await asyncio.sleep(DOWN_PROBE_INTERVAL)
             else:
@@ -204,9 +207,13 @@ class Upload:
             self.send_to(delivery.result(), None)
             delivery.result().break_off()
 
-    def release(self) -> None:
-        """Discard the request."""
+    def withdraw(self) -> Spool:
+        """End the upload without the app, and return what was collected."""
         self._stop_collecting()
         if self._probe is not None:
             self._probe.cancel()
-        self._spool.close()
+        return self._spool
+
+    def release(self) -> None:
+        """Discard the request."""
+        self.withdraw().close()

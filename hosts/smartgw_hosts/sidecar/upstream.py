@@ -141,6 +141,11 @@ class AppPool:
         return bool(self._open)
 
     @property
+    def is_closed(self) -> bool:
+        """Whether the server is gone for good."""
+        return self._closed
+
+    @property
     def ready(self) -> bool:
         """Whether gateways should send requests to this host."""
         return self.up

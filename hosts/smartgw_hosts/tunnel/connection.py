@@ -24,7 +24,7 @@ from smartgw_hosts.http.http2_session import (
 from smartgw_hosts.http.relay import PipeEnd
 from smartgw_hosts.http.writer import BufferedWriter, FlushQueue
 from smartgw_hosts.protocol.addresses import Address
-from smartgw_hosts.protocol.headers import OWNER_UNKNOWN_HEADER
+from smartgw_hosts.protocol.headers import OWNER_UNKNOWN_HEADER, RETURNED_BODY_TYPE
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.protocol.refusals import REQUEST_REFUSED, error_body
@@ -36,6 +36,7 @@ from smartgw_hosts.sidecar.app_connection import (
 )
 from smartgw_hosts.sidecar.drain import Ending, ending_of
 from smartgw_hosts.sidecar.replies import error_headers
+from smartgw_hosts.sidecar.spool import Spool
 from smartgw_hosts.sidecar.uploads import Upload, UploadBudget
 from smartgw_hosts.sidecar.upstream import AppPool
 from smartgw_hosts.tunnel.headers import (
@@ -63,6 +64,7 @@ from smartgw_hosts.tunnel.replicas import (
     read_replicas,
     read_search,
 )
+from smartgw_hosts.tunnel.returned_body import BodyReturner
 from smartgw_hosts.tunnel.windows import (
     INITIAL_WINDOW_BYTES,
     MAX_STREAMS,
@@ -419,7 +421,7 @@ class TunneledRequest:
         self._owner = owner
         self._responding = False
         self._response: Pairs = ()
-        self._app: AppConnection | AppStream | None = None
+        self._app: AppConnection | AppStream | BodyReturner | None = None
         self._control_body: bytearray | None = None  # the body of a request to the host itself
         self._blocked = False
         self._connecting: asyncio.Task[Any] | None = None
@@ -493,7 +495,7 @@ class TunneledRequest:
         if containers is not None and self.container:
             container = containers.find(self.container)
             if container is None or app_header_value(container.app) != container_app:
-                self.on_error("app_unreachable", "the container is gone", sent=False)
+                self._refuse_unsent("the container is gone")
                 return
             pool = container.pool
             self._app_id = container.app
@@ -535,7 +537,7 @@ class TunneledRequest:
         if not self._tunnel.is_stream_open(self):
             return
         if not may_collect:
-            self.on_error("app_unreachable", "the app cannot be reached", sent=False)
+            self._refuse_unsent("the app cannot be reached")
         elif self._request.expect:
             self.on_headers(((b":status", b"100"),), False)
             self._request.expect = False  # so that the app's own 100 is dropped
@@ -691,7 +693,29 @@ class TunneledRequest:
                 task.result().release(clean=False)
         elif self._tunnel.is_stream_open(self):
             # The app's address and the exact error go only to the log.
-            self.on_error("app_unreachable", "the app cannot be reached", sent=False)
+            self._refuse_unsent("the app cannot be reached")
+
+    def _refuse_unsent(self, detail: str) -> None:
+        """Report that the app has got nothing, and return the body, which the gateway may lack."""
+        request = self._request
+        assert request is not None
+        upload, self._upload = self._upload, None
+        spool = Spool(self._owner.uploads) if upload is None else upload.withdraw()
+        pending, self._pending = self._pending, []
+        spool.append(b"".join(pending))
+        awaits_continue = request.expect and not spool.size
+        if not request.length or awaits_continue or request.method == b"HEAD":
+            spool.close()
+            self.on_error("app_unreachable", detail, sent=False)
+            return
+        returner = self._app = BodyReturner(self, spool)
+        error_fields = header_pairs(error_headers("app_unreachable", sent=False))
+        fields = (b":status", b"502"), (b"content-type", RETURNED_BODY_TYPE), *error_fields
+        self.on_headers(fields, False)
+        self._tunnel.resume(self)
+        returner.hold(False)
+        if self._done:
+            returner.send_end([])
 
     def _send_to_app(self, app: Any) -> None:
         self._app = app

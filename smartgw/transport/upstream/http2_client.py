@@ -38,6 +38,7 @@ from smartgw.transport.upstream.http1_client import MAX_INTERIM, UpstreamConnect
 from smartgw.transport.upstream.pool import REASON_FOR_PROOF, PoolEndpoint
 from smartgw.transport.upstream.pools import Pools
 from smartgw.transport.upstream.progress import ProgressWatch, Stall
+from smartgw.transport.upstream.returned_body import begin_return, returns_body, take_back
 from smartgw_hosts.http import http2_library
 from smartgw_hosts.http.connection_auth import without_connection_auth
 from smartgw_hosts.http.heads import (
@@ -463,6 +464,7 @@ class ClientStream(UpstreamStream):
         "_head",
         "_interim",
         "_is_uploading",
+        "_refusal",
         "_relay",
         "_status",
         "_tenant",
@@ -493,6 +495,7 @@ class ClientStream(UpstreamStream):
         self._status = 0  # that of the final response
         self._is_uploading = False  # the response is complete, and the request is not
         self._head: ResponseHead | None = None
+        self._refusal: ResponseHead | None = None  # set while the host returns the request body
         self._interim = 0
         self._relay: asyncio.Protocol | None = None
         self._upgraded: str | None = None
@@ -662,7 +665,9 @@ class ClientStream(UpstreamStream):
             if self._grpc_web is not None:
                 self._start_grpc_web_response(exchange, self._grpc_web, head, done)
                 return
-            if head.length > 0 and not done and not client.is_stream_open(self):
+            if head.status == 502 and not done and returns_body(head) and begin_return(exchange):
+                self._refusal = head
+            elif head.length > 0 and not done and not client.is_stream_open(self):
                 self._head = head  # the stream has already ended, so the body follows immediately
             else:
                 self._reply(exchange, head, b"", done)
@@ -694,6 +699,9 @@ class ClientStream(UpstreamStream):
         head, self._head = self._head, None
         if head is not None and exchange is not None:
             self._reply(exchange, head, payload, done)
+        elif self._refusal is not None:
+            if exchange is not None and take_back(exchange, payload):
+                self._report_refusal()
         elif payload and relay is not None:
             relay.data_received(payload)
         elif payload and exchange is not None:
@@ -704,6 +712,12 @@ class ClientStream(UpstreamStream):
             self.take_end([])
         elif self._client.is_stream_open(self):
             self._grow_window(len(payload))
+
+    def _report_refusal(self) -> None:
+        """Pass on the head that has waited for the returned body, which leads to the retry."""
+        head, self._refusal = self._refusal, None
+        if head is not None and self.exchange is not None:
+            self._reply(self.exchange, head, b"", False)
 
     def _grow_window(self, received: int) -> None:
         """Grow the stream's receive window, as long as the client keeps up."""
@@ -716,6 +730,8 @@ class ClientStream(UpstreamStream):
 
     def take_end(self, trailers: list[bytes]) -> None:
         """Process the end of the response."""
+        if self._refusal is not None:
+            self._report_refusal()
         exchange, relay, handler = self.exchange, self._relay, self._client.handler
         if relay is not None:
             relay.eof_received()

@@ -112,6 +112,22 @@ def test_an_upload_for_a_stopped_app_is_refused_before_it_is_invited() -> None:
         assert "sent=none" in stream.header("x-smartgw-answer")
 
 
+def test_a_body_that_cannot_reach_the_app_is_returned() -> None:
+    gateway = FakeTunnelGateway()
+    body = bytes(range(256)) * 4_000
+    with (
+        closing(Upstream(app)) as stopped,
+        run_tunnel_host(gateway, stopped.port),
+        gateway.tunnel() as client,
+    ):
+        assert client.read_response(client.request("/close")).status == 200
+        stopped.refuse()
+        stream = client.read_response(client.request("/", "PUT", ("upload-offset", "0"), body=body))
+        assert (stream.status, stream.body == body) == (502, True)
+        assert stream.header("content-type") == "application/vnd.smartgw.returned-body"
+        assert "sent=none" in stream.header("x-smartgw-answer")
+
+
 def test_a_websocket_is_relayed(tunnel: Http2Client) -> None:
     """WebSockets use RFC 8441."""
     tunnel.receive_until(lambda: tunnel.h2.remote_settings.enable_connect_protocol)

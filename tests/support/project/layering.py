@@ -101,7 +101,7 @@ DOES_IO = _patterns("""
     smartgw_hosts.protocol: rate_limited_log
     smartgw_hosts.sidecar: app_connection checks drain http loopback model_servers provider raw
         replies server spool uploads upstream
-    smartgw_hosts.tunnel: agent connection dial http2_app known_gateways link pins
+    smartgw_hosts.tunnel: agent connection dial http2_app known_gateways link pins returned_body
 """)
 # Modules that match DOES_IO but must stay pure.
 PURE = _patterns("""

@@ -1,6 +1,7 @@
 """Containers are separate hosts, although they share their agent's tunnels."""
 
 import json
+import random
 import resource
 import threading
 from collections.abc import Callable, Iterator
@@ -11,6 +12,7 @@ import pytest
 
 from smartgw_hosts.sidecar.uploads import BUDGET_BYTES
 from tests.support.apps.upstreams import Connection, Request, Script, Upstream, per_request, serve
+from tests.support.clients.http2 import Http2Client
 from tests.support.gateways.gateway import BASE_DOMAIN, Cluster, Gateway, wait_until
 from tests.support.gateways.generations import (
     Successor,
@@ -252,3 +254,39 @@ def test_an_upload_outlives_its_container(
         client.send(b"x")
         assert json.loads(client.read_response().body)["body"] == size
     assert (len(old.requests), len(new.requests)) == ((0, 1) if "replaced" in case else (1, 0))
+
+
+@pytest.mark.parametrize("version", ["http1", "http1 invited", "http2"])
+def test_an_upload_for_a_stopped_container_goes_to_another_host(
+    cluster: Cluster, gateway: Gateway, agent: ScriptedAgent, upstream: NewUpstream, version: str
+) -> None:
+    """The gateway has not kept the body, so the agent returns what it has collected."""
+    app, body, start = cluster.new_app(), random.Random(1).randbytes(3_000_000), 2_000_000
+    hostname, old, new = f"{app}.{BASE_DOMAIN}", upstream(serve), upstream(serve)
+    agent.serve(container("old", app, old))
+    with ExitStack() as stack:
+        if version == "http2":
+            h2 = stack.enter_context(Http2Client(gateway, hostname))
+            number = h2.request("/", "PUT", ("content-length", str(len(body))), end=False)
+            h2.send(number, body[:start], end=False)
+        else:
+            client = stack.enter_context(gateway.downstream())
+            expect = "Expect: 100-continue\r\n" * (version == "http1 invited")
+            head = f"PUT / HTTP/1.1\r\nHost: {hostname}\r\nContent-Length: {len(body)}\r\n"
+            client.send(f"{head}{expect}\r\n".encode())
+            assert not expect or client.head().status == 100
+            client.send(body[:start])
+        wait_until(lambda: agent.agent.uploads.free == BUDGET_BYTES - start)
+        other_agent = stack.enter_context(scripted_agent(cluster.new_host_id(), gateway))
+        other_agent.serve(container("new", app, new, version="2"))
+        old.kill()
+        agent.publish()
+        wait_until(lambda: new.requests or other_agent.agent.uploads.collecting)
+        if version == "http2":
+            h2.send(number, body[start:])
+            assert h2.read_response(number).status == 200
+        else:
+            client.send(body[start:])
+            assert client.read_response().status == 200
+    assert (old.requests, [request.body == body for request in new.requests]) == ([], [True])
+    assert agent.agent.uploads.free == BUDGET_BYTES
