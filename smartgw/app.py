@@ -250,7 +250,7 @@ class SmartGateway:
         core = self._core
         if core is None:
             return
-        await core.drain.stop()
+        await core.drain.tasks.stop()
         await core.api_listeners.drained()
         await self._stop_features(first=True)
         await core.stop_serving()
@@ -260,5 +260,5 @@ class SmartGateway:
     async def _stop_features(self, *, first: bool) -> None:
         for feature in reversed(self.core.features):
             if feature.stops_first is first:
-                await feature.tasks.stop()
+                await feature.tasks.close()
                 await feature.stop()

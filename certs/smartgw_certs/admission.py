@@ -48,6 +48,7 @@ class Obstacle(StrEnum):
     NO_CHALLENGE = "no_challenge"
     CAA = "caa"
     LIMITS = "limits"
+    INTERNAL_ERROR = "internal error"
 
 
 @dataclass(frozen=True, slots=True)

@@ -34,7 +34,7 @@ from smartgw_hosts.protocol.messages import MessageKind
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.signals import LeaveOnSignal
 from smartgw_hosts.system import state_directory
-from smartgw_hosts.tasks import cancel_and_wait
+from smartgw_hosts.tasks import Tasks
 from smartgw_hosts.tunnel.handshake import COPY_FIX
 from smartgw_hosts.tunnel.pins import PinnedKeys
 from smartgw_hosts.version import own_release, python_changed
@@ -240,8 +240,8 @@ class HostAgent:
             on_state=self._on_nats_state,
             deferred=check_in is not None,
         )
-        self._heartbeat_task: asyncio.Task[None] | None = None
-        self._watch_task: asyncio.Task[None] | None = None
+        self._tasks = Tasks()
+        self._is_announcing = False
         self.responder = ChallengeResponder(
             identity, host_id, cluster, self.addresses, self._on_skew
         )
@@ -380,7 +380,7 @@ class HostAgent:
         self._old_addresses.pop(after.address, None)
         if after.address != before.address:
             self._old_addresses[before.address] = now + OLD_ADDRESS_SECONDS
-        if self._heartbeat_task is not None:
+        if self._is_announcing:
             self._send(MessageKind.ANNOUNCE)
 
     def _checked_address(self, text: str) -> str:
@@ -406,10 +406,9 @@ class HostAgent:
         self._begin_boot()
         self._left_at = None
         self._is_leave_sent = False
-        self._heartbeat_task = asyncio.create_task(
-            self._send_heartbeats(), name="smartgw-host-heartbeats"
-        )
-        self._watch_task = asyncio.create_task(self._watch_challenges(), name="smartgw-host-watch")
+        self._is_announcing = True
+        self._tasks.supervise(self._send_heartbeats, name="host heartbeats")
+        self._tasks.supervise(self._watch_challenges, name="challenge watch")
         (self.renewal or self.guard).start()
         await self.nats.start()
         if self._handle_signals:
@@ -434,13 +433,12 @@ class HostAgent:
     async def hand_over(self) -> None:
         """Stop announcing without leaving the rotation, because a newer process is this host."""
         self._is_leave_sent = True
-        await cancel_and_wait(self._heartbeat_task, self._watch_task)
-        self._heartbeat_task = self._watch_task = None
+        self._is_announcing = False
+        await self._tasks.stop()
 
     async def _withdraw(self) -> None:
-        tasks = self._heartbeat_task, self._watch_task
-        self._heartbeat_task = self._watch_task = None
-        await cancel_and_wait(*tasks)
+        self._is_announcing = False
+        await self._tasks.stop()
         if self._left_at is None:
             self._left_at = time.monotonic()
         if not self._is_leave_sent:
@@ -483,7 +481,7 @@ class HostAgent:
         )
 
     def _on_nats_state(self, connected: bool) -> None:
-        if connected and self._heartbeat_task is not None:
+        if connected and self._is_announcing:
             self._send(MessageKind.ANNOUNCE)
         elif not connected and self.renewal is not None:
             self.guard.poll_soon()  # the credentials may have been revoked with their issuer

@@ -13,7 +13,7 @@ from typing import Final, Self
 from smartgw_hosts.backoff import backoff_delay
 from smartgw_hosts.ticks import until_tick
 
-type Work = Callable[[], Awaitable[object]]
+type Work = Callable[[], Awaitable[object] | None]
 
 _FIRST_RESTART_SECONDS: Final = 0.5
 _MAX_RESTART_SECONDS: Final = 30.0
@@ -51,8 +51,8 @@ def failing_jobs() -> list[JobErrors]:
     now = time.monotonic()
     return [
         errors
-        for tasks, loop in _with_errors.items()
-        for errors in tasks.errors.values()
+        for tasks, loop in list(_with_errors.items())  # some belong to the loops of other threads
+        for errors in list(tasks.errors.values())
         if errors.count >= _REPEATED
         and now - errors.last_at < _FORGET_SECONDS
         and not errors.is_exhausted
@@ -61,7 +61,7 @@ def failing_jobs() -> list[JobErrors]:
 
 
 class Tasks:
-    """Owns background jobs that stop together. Call `stop`, or use `async with`.
+    """Owns background jobs that stop together. Call `stop` or `close`, or use `async with`.
 
     An error never ends a job or its neighbors: it is logged, and the job runs again after a delay.
     `failing_jobs` lists those for which that keeps happening. Operators see a job's `name`, so it
@@ -73,12 +73,13 @@ class Tasks:
         self._running: dict[str, set[asyncio.Task[None]]] = {}
         self._group: asyncio.TaskGroup | None = None
         self._keeper: asyncio.Task[None] | None = None
+        self._is_closed = False
 
     async def __aenter__(self) -> Self:
         return self
 
     async def __aexit__(self, *exception: object) -> None:
-        await self.stop()
+        await self.close()
 
     def supervise(self, work: Work, *, name: str) -> asyncio.Task[None]:
         """Run `work` until it returns, starting it again after each error."""
@@ -145,11 +146,17 @@ class Tasks:
             await asyncio.wait([self._keeper])
         self.errors.clear()
 
+    async def close(self) -> None:
+        """Stop for good: a job that is started later is canceled before it begins."""
+        self._is_closed = True
+        await self.stop()
+
     async def _attempt(self, work: Work, name: str) -> float | None:
         """Run `work`. Return the seconds until it should run again if it failed, or else None."""
         delay = None
         try:
-            await work()
+            if (result := work()) is not None:
+                await result
         except asyncio.CancelledError as error:
             if _is_canceled():
                 raise
@@ -180,7 +187,11 @@ class Tasks:
         return backoff_delay(errors.count - 1, _FIRST_RESTART_SECONDS, _MAX_RESTART_SECONDS)
 
     def _start(self, job: Coroutine[object, None, None], name: str) -> asyncio.Task[None]:
-        if self._group is None or self._keeper is None or not self._running:
+        if self._is_closed or (self._running and self._keeper and self._keeper.cancelling()):
+            task = asyncio.create_task(job, name=name)
+            task.cancel()
+            return task
+        if self._group is None or not self._running:
             # A group needs a task to wait in. That ends with the last job, so idle owners are free.
             group = self._group = asyncio.TaskGroup()
             first: list[asyncio.Task[None]] = []
@@ -192,10 +203,6 @@ class Tasks:
             loop = asyncio.get_running_loop()
             self._keeper = asyncio.Task(keep(), loop=loop, name="tasks", eager_start=True)
             task = first.pop()
-        elif self._keeper.cancelling():
-            task = asyncio.create_task(job, name=name)
-            task.cancel()
-            return task
         else:
             task = self._group.create_task(job, name=name)
         namesakes = self._running.setdefault(name, set())

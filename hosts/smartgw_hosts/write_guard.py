@@ -36,7 +36,7 @@ from smartgw_hosts.protocol.placement import (
     parse_placement,
 )
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
-from smartgw_hosts.tasks import BackgroundService, wait_at_most
+from smartgw_hosts.tasks import Tasks, wait_at_most
 from smartgw_hosts.verified_tls import verified_tls
 
 POLL_INTERVAL: Final = 5.0
@@ -277,7 +277,7 @@ def _decode_app_id(value: bytes) -> str | None:
         return None
 
 
-class WriteGuard(BackgroundService):
+class WriteGuard:
     """Checks writes for a host in `cluster`. `apps()` returns the apps that the host serves.
 
     Args:
@@ -302,6 +302,7 @@ class WriteGuard(BackgroundService):
         flag_unknown: bool = True,
     ) -> None:
         self._guard = Guard(cluster)
+        self._tasks = Tasks()
         self._flag_unknown = flag_unknown
         self._apps = apps
         self._sources = _sources(gateways, tls)
@@ -389,22 +390,24 @@ class WriteGuard(BackgroundService):
     def start(self) -> None:
         """Start polling the cluster list in the background."""
         if self._sources:
-            self._task = asyncio.create_task(self._poll_forever(), name="smartgw-host-clusters")
+            self._tasks.supervise(self._poll_forever, name="cluster list")
         else:
             _log.info(
                 "no gateway is configured for ownership checks, so this host accepts all writes "
                 "except those for apps that are pinned to another cluster"
             )
 
+    async def stop(self) -> None:
+        """Stop polling."""
+        await self._tasks.stop()
+
     async def _poll_forever(self) -> None:
         while True:
             try:
                 await self._poll()
-            except Exception as error:
-                # Retry on the next poll. The grace period keeps running.
+            except Exception:
                 self._guard.start_grace_period()
-                text = "failed to update the cluster list; retrying"
-                self._log(logging.ERROR, "fault", text, error=error)
+                raise
             await self.wait_for_next_poll()
 
     async def wait_for_next_poll(self) -> None:

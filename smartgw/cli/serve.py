@@ -17,7 +17,7 @@ from smartgw.client.errors import CommandError
 from smartgw.client.parser import Command, argument
 from smartgw.client.process import cancel_on_signal, log_to_stderr, rate_limit_loop_errors
 from smartgw_hosts.system import on_shutdown_signal, raise_open_file_limit
-from smartgw_hosts.tasks import spawn
+from smartgw_hosts.tasks import Tasks
 lazy from smartgw.app import SmartGateway
 lazy from smartgw.base.os.memory import use_one_arena
 lazy from smartgw.cli.config import load_config
@@ -106,26 +106,18 @@ async def _serve(
     gateway = SmartGateway(
         settings, activated=inherited_sockets, as_json=as_json, require_ready=require_ready
     )
-    tasks: set[asyncio.Task[None]] = set()
+    tasks = Tasks()
 
     reload_requested = asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, reload_requested.set)
     if early_sighups:
         reload_requested.set()
 
-    async def reload() -> None:
-        while await reload_requested.wait():
-            reload_requested.clear()
-            try:
-                await _reload(gateway, read_settings)
-            except Exception:  # a bug must not disable later reloads
-                _log.exception("failed to reload the configuration")
-
     try:
         await gateway.start()
         sys.dont_write_bytecode = True  # a later import must not write to a stalled disk
-        spawn(tasks, reload())
-        on_shutdown_signal(lambda number: spawn(tasks, _drain(gateway, number)))
+        tasks.when(reload_requested, lambda: _reload(gateway, read_settings), name="file reload")
+        on_shutdown_signal(lambda number: tasks.once(_drain(gateway, number), name="shutdown"))
         http = ", ".join((*settings.listen.http, *settings.listen.https))
         _log.info("serving on %s, internal %s", http, settings.listen.internal)
         notify.report_ready()

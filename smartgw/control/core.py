@@ -50,7 +50,7 @@ from smartgw.state.settings import SETTINGS_KEY, stored_settings
 from smartgw.telemetry.detect_runtime import detect_runtime
 from smartgw.transport.listeners import Listeners, refuse_clients
 from smartgw.transport.upstream.dialer import ChallengeFields
-from smartgw_hosts.tasks import cancel_and_wait
+from smartgw_hosts.tasks import Tasks
 
 _REFUSE_DELAY_SECONDS = 0.5
 _log = logging.getLogger("smartgw.app")
@@ -95,6 +95,7 @@ class Core(Context):
         self.settings = settings
         self.listeners = listeners
         self.started_at = time.time()
+        self.tasks = Tasks()
         self._as_json = as_json
         self.changes = ChangeFeed()
         self._refuse_timer: asyncio.TimerHandle | None = None
@@ -103,7 +104,6 @@ class Core(Context):
         self._settings_entry: object = None
         self._public_api: str | None = None
         self._reload_due = asyncio.Event()
-        self._reloader: asyncio.Task[None] | None = None
         self.reloaded = asyncio.Event()
         self.reloaded.set()
         self._create_basic_services(settings)
@@ -242,17 +242,17 @@ class Core(Context):
         """Apply the shared state that is cached on disk."""
         restored = await self.shared.load()
         with memory.loading():
-            self.applier.start(restored)
+            self.applier.start(self.tasks, restored)
 
     async def start(self) -> None:
         """Connect to NATS in the background, and start the workers and the health monitor."""
-        self._reloader = asyncio.create_task(self._reload_services(), name="settings")
+        self.tasks.when(self._reload_due, self._reload_services, name="settings reload")
         await self.reloaded.wait()
         await self.nats_client.start()
         self.nats.start(self.nats_client, self.store)
         await self.heartbeat.start()
         await self.shared.start()
-        await self.staleness.start()
+        await self.staleness.start(self.tasks)
         self.credential_use.start()
         await self.data_plane.start()
         self.monitor.start()
@@ -295,28 +295,23 @@ class Core(Context):
 
     async def _reload_services(self) -> None:
         """Start and stop the services that depend on the settings, after each change."""
-        while await self._reload_due.wait():
-            self._reload_due.clear()
-            try:
-                if (api := await self._open_public_api()) != self._public_api:
-                    self._public_api = api
-                    self._reload_planes()
-                for feature in self.features:
-                    await feature.reload()
-            except Exception:  # a failure must not disable later changes
-                _log.exception("failed to apply the settings")
-            if not self._reload_due.is_set():
-                self.reloaded.set()
+        # Not retried after an error, because later changes would have to wait for the backoff.
+        with self.tasks.guard("settings reload"):
+            if (api := await self._open_public_api()) != self._public_api:
+                self._public_api = api
+                self._reload_planes()
+            for feature in self.features:
+                await feature.reload()
+        if not self._reload_due.is_set():
+            self.reloaded.set()
 
     async def stop_serving(self) -> None:
         """Send the last report to the other gateways, and stop the workers."""
-        await cancel_and_wait(self._reloader)
-        await self.applier.stop()
-        await self.staleness.stop()
+        await self.tasks.close()
+        self.applier.release_files()
         self.readiness.stop()
         if self._refuse_timer is not None:
             self._refuse_timer.cancel()
-        await self.monitor.stop()
         await self.heartbeat.stop()
         await self.handover.close()
         if self._has_plane:

@@ -24,7 +24,7 @@ from smartgw.state.jetstream import JetStreamError
 from smartgw.state.keyvalue import KeyValue
 from smartgw_hosts.nats_client.client import NatsUnavailable
 from smartgw_hosts.protocol.strict_json import parse_object
-from smartgw_hosts.tasks import BackgroundService
+from smartgw_hosts.tasks import Tasks
 
 RESOLUTION_SECONDS: Final = 300
 """A use is stored only if it is the first, or this much later than the stored one."""
@@ -42,7 +42,7 @@ _UNAVAILABLE: Final = (NatsUnavailable, JetStreamError, TimeoutError)
 _log = logging.getLogger(__name__)
 
 
-class CredentialUse(BackgroundService):
+class CredentialUse:
     """Stores and reads last uses, in Unix seconds by credential ID. Call `start` and `stop`."""
 
     def __init__(self, context: Services) -> None:
@@ -51,6 +51,7 @@ class CredentialUse(BackgroundService):
         self._pending: dict[str, int] = {}
         self._claimed: dict[str, None] = {}
         self._has_pending = asyncio.Event()
+        self._tasks = Tasks()
         self._read_slots = asyncio.Semaphore(32)
 
     def start(self) -> None:
@@ -58,11 +59,11 @@ class CredentialUse(BackgroundService):
         # A bucket that exists before other machines join is replicated along with the state.
         if self._context.store is not None:
             self._has_pending.set()
-        self._task = asyncio.create_task(self._run(), name="credential use")
+        self._tasks.when(self._has_pending, self._store, name="credential use")
 
     async def stop(self) -> None:
         """Store the remaining uses. Call this before the shared state stops."""
-        await super().stop()
+        await self._tasks.stop()
         with suppress(*_UNAVAILABLE):
             async with asyncio.timeout(_TIMEOUT_SECONDS):
                 if self._pending:
@@ -143,16 +144,13 @@ class CredentialUse(BackgroundService):
         self._documents[key] = uses
         return uses, entry.revision
 
-    async def _run(self) -> None:
-        while True:
-            await self._has_pending.wait()
-            self._has_pending.clear()
-            try:
-                await self._flush()
-            except _UNAVAILABLE as error:
-                _log.debug("could not store the last use of credentials, will retry: %s", error)
-                self._has_pending.set()
-                await asyncio.sleep(_RETRY_SECONDS)
+    async def _store(self) -> None:
+        try:
+            await self._flush()
+        except _UNAVAILABLE as error:
+            _log.debug("could not store the last use of credentials, will retry: %s", error)
+            self._has_pending.set()
+            await asyncio.sleep(_RETRY_SECONDS)
 
     async def _flush(self) -> None:
         await self._bucket().ensure(self._context.settings.state.replicas)

@@ -28,7 +28,7 @@ from smartgw.state.config_state import Skipped
 from smartgw.state.kinds import describe_key
 from smartgw.state.settings import SETTINGS_KEY, stored_settings
 from smartgw.transport.listeners import Listeners, ListeningSocket, acquire
-from smartgw_hosts.tasks import cancel_and_wait
+from smartgw_hosts.tasks import Tasks
 lazy from smartgw.control.api.server import ApiListeners
 
 _LENGTH_PREFIX = struct.Struct("!I")
@@ -62,6 +62,7 @@ class HandoverServer:
         self._socket: socket.socket | None = None
         self._inode = 0
         self._taken = False
+        self._tasks = Tasks()
         self._task: asyncio.Task[None] | None = None
 
     def open(self, *, needed: bool) -> None:
@@ -91,14 +92,14 @@ class HandoverServer:
             _log.error("%s: %s; zero-downtime restarts are disabled", self._path, message)
             return
         self._socket = sock
-        self._task = asyncio.create_task(self._accept(sock), name="handover")
+        self._task = self._tasks.supervise(lambda: self._accept(sock), name="handover")
 
     async def close(self) -> None:
         """Stop listening, and remove the socket file unless another process has replaced it."""
         if self._task is not None and self._taken:
             # The new process is waiting for the locks on the state files.
             await asyncio.wait([self._task], timeout=_TIMEOUT)
-        await cancel_and_wait(self._task)
+        await self._tasks.stop()
         self._withdraw()
 
     def _withdraw(self) -> None:
@@ -111,7 +112,7 @@ class HandoverServer:
 
     async def _accept(self, sock: socket.socket) -> None:
         loop = asyncio.get_running_loop()
-        while True:
+        while not self._taken:
             # Handle one connection at a time, so that two new processes cannot both take over.
             peer, _ = await loop.sock_accept(sock)
             with peer:
@@ -134,7 +135,6 @@ class HandoverServer:
                 await self._gateway.release_files()
                 with contextlib.suppress(OSError):
                     await loop.sock_sendall(peer, _DONE)
-                return
 
     async def _negotiate(self, peer: socket.socket) -> None:
         """Send the sockets, and wait until the new process is serving.

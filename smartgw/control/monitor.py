@@ -7,7 +7,7 @@ report as problems, and the heartbeat shares those with the other gateways.
 import asyncio
 import logging
 import time
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from itertools import chain
 from typing import Any, Final
 
@@ -17,15 +17,13 @@ from smartgw.control.health.heartbeat import ReportedProblem, gateway_subject
 from smartgw.control.health.history import ProblemHistory, root_causes
 from smartgw.control.health.problems import LOGS_DROPPED
 from smartgw.control.health.summary import ImpairedApps
-from smartgw.control.services import Services
+from smartgw.control.services import HealthHooks, Services
 from smartgw.control.status import GatewayHealth
 from smartgw.proxy.worker.topics import BUSY_HOST_CAUSES, MEMORY_HOLDERS
 from smartgw.telemetry.problem import Finding, Problem, Severity, SubjectKind
 from smartgw.telemetry.recent_requests import FinishedRequest, RecentRequestLog
 from smartgw.telemetry.runtime import Runtime
 from smartgw.telemetry.traffic_counts import TrafficCounts
-from smartgw_hosts.tasks import BackgroundService
-from smartgw_hosts.ticks import repeat
 
 CHECK_SECONDS: Final = 1.0
 _LOGGED_ELSEWHERE: Final = (EventKind.PROBLEM, EventKind.CHANGE, EventKind.REPLICATED_CHANGE)
@@ -34,7 +32,7 @@ _LOGGED_ELSEWHERE: Final = (EventKind.PROBLEM, EventKind.CHANGE, EventKind.REPLI
 _log = logging.getLogger(__name__)
 
 
-class HealthMonitor(BackgroundService):
+class HealthMonitor:
     """Tracks this gateway's problems and recent requests.
 
     Args:
@@ -69,20 +67,20 @@ class HealthMonitor(BackgroundService):
         self._subject = gateway_subject(context.settings.cluster, context.settings.gateway)
         self._capacity = CapacityWatch()
         self._dropped = CounterWindow()
+        self._is_started = False
+        self._checked: dict[HealthHooks, Sequence[Finding]] = {}
         context.heartbeat.reporters.append(self._report)
 
     def start(self) -> None:
         """Start checking in the background."""
         started = f"started, version {self._context.heartbeat.version}"
         self._events.record(EventKind.GATEWAY, self._context.settings.gateway, started)
-        self._task = asyncio.create_task(
-            repeat(self._check, CHECK_SECONDS, _log, "the periodic health check failed"),
-            name="problems",
-        )
+        self._is_started = True
+        self._context.tasks.every(CHECK_SECONDS, self._check, name="health check")
 
     async def flush(self) -> None:
         """Fetch the latest requests from the workers, and pass them to `on_traffic` now."""
-        if self._task is not None:
+        if self._is_started:
             await self._context.data_plane.refresh()
             self._collect_traffic()
 
@@ -106,25 +104,34 @@ class HealthMonitor(BackgroundService):
         context = self._context
         now = time.monotonic()
         wall_time = time.time()
-        if not context.drain.final:  # its processes are about to exit anyway
-            await context.recovery.check(context.data_plane, wall_time)
-        context.applier.tick(sum(slot.restarts.count for slot in context.data_plane.slots))
-        self._collect_traffic()
+        # No step may keep the round from recording problems, which include that step's failure.
+        with context.tasks.guard("process check"):
+            if not context.drain.final:  # its processes are about to exit anyway
+                await context.recovery.check(context.data_plane, wall_time)
+            context.applier.tick(sum(slot.restarts.count for slot in context.data_plane.slots))
+        with context.tasks.guard("traffic counts"):
+            self._collect_traffic()
         context.heartbeat.update_outages(now)
         if context.heartbeat.reports.has_late(now):
             context.nats.check_soon()
-        # Concurrently, so that a slow or failing check does not hold up the other features.
-        results = await asyncio.gather(*(feature.check(now) for feature in context.features))
+        # Concurrently, so that a slow check does not hold up the other features.
+        await asyncio.gather(*(self._check_feature(feature, now) for feature in context.features))
         causes = await self._busy_host_causes(now)
         holders = await self._memory_holders(now)
         # A replaced process may drain for minutes with keys that have since been rotated. Its
         # findings would be false alarms in the log that it shares with the serving process.
         if not context.is_replaced:
             own_findings = self._findings(now, causes, holders)
-            findings = [*self._health.findings(), *chain(*results), *own_findings]
+            findings = [*self._health.findings(), *chain(*self._checked.values()), *own_findings]
             self._record([*context.staleness.with_deadline(findings)], wall_time)
         self.flush_events(wall_time)
         context.heartbeat.tick(now)
+
+    async def _check_feature(self, feature: HealthHooks, now: float) -> None:
+        """Run a feature's check. If that fails, its last findings stay, instead of resolving."""
+        self._checked.setdefault(feature, ())
+        with self._context.tasks.guard(f"check of {type(feature).__name__}"):
+            self._checked[feature] = await feature.check(now)
 
     def _collect_traffic(self) -> None:
         traffic = self._context.data_plane.take_traffic()

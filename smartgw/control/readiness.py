@@ -49,7 +49,7 @@ class ReadinessTracker:
         self._initial_wait = InitialTableWait()
         self._connected_at: float | None = None
         self._timer: asyncio.TimerHandle | None = None
-        self._hurrying: asyncio.Task[None] | None = None
+        self._has_hurried = False
 
     @property
     def complete(self) -> bool:
@@ -59,11 +59,12 @@ class ReadinessTracker:
 
     def on_first_state(self, records: int) -> None:
         """Postpone all other work until a large state is served. Call this before applying it."""
-        if records >= _LARGE_STATE_RECORDS and self._hurrying is None:
+        if records >= _LARGE_STATE_RECORDS and not self._has_hurried:
+            self._has_hurried = True
             held = contextlib.ExitStack()
             held.enter_context(pacing.starting())
-            self._hurrying = asyncio.create_task(self._start_large(held, records), name="starting")
-            self._hurrying.add_done_callback(lambda _: held.close())
+            task = self._context.tasks.once(self._start_large(held, records), name="large start")
+            task.add_done_callback(lambda _: held.close())
 
     async def _start_large(self, held: contextlib.ExitStack, records: int) -> None:
         await self._wait_until_served(_HOLD_SECONDS + records / _HOLD_RECORDS_PER_SECOND)
@@ -98,9 +99,8 @@ class ReadinessTracker:
 
     def stop(self) -> None:
         """Stop waiting for anything."""
-        for pending in (self._timer, self._hurrying):
-            if pending is not None:
-                pending.cancel()
+        if self._timer is not None:
+            self._timer.cancel()
 
     def _interval_ended(self) -> None:
         self.discovery_complete = True

@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from smartgw.state.store import JetStreamStore
     from smartgw.transport.listeners import Listeners
     from smartgw_hosts.nats_client.client import NatsClient
+    from smartgw_hosts.tasks import Tasks
 
 
 class AppLookup(Protocol):
@@ -121,6 +122,8 @@ class Services:
     reloaded: asyncio.Event
     """Set once all services have been started or stopped to match the settings."""
     started_at: float
+    tasks: Tasks
+    """The background jobs that end before the workers stop. A feature has its own `tasks`."""
     listeners: Listeners
     nats: NatsMonitor
     nats_client: NatsClient

@@ -36,8 +36,7 @@ from smartgw.state.problems import BUCKET_LOST, CHANGES_BLOCKED, NATS_DOWN, STAT
 from smartgw.telemetry.problem import Finding
 from smartgw.transport.upstream.peer_pool import PeerPool
 from smartgw_hosts.ownership.clusters import GatewayAddress
-from smartgw_hosts.tasks import cancel_and_wait
-from smartgw_hosts.ticks import repeat
+from smartgw_hosts.tasks import Tasks
 
 GRACE_SECONDS = 30.0
 """Longer than a gateway needs to recover from the loss of a NATS server."""
@@ -81,27 +80,14 @@ class StalenessWatcher:
             encode=lambda missed: None if missed == _NOTHING else missed.encode(),
         )
         self._published: MissedChanges | None = None
-        self._tasks: list[asyncio.Task[None]] = []
 
-    async def start(self) -> None:
+    async def start(self, tasks: Tasks) -> None:
         """Check the restored state, and keep checking. Call this before the gateway serves."""
         self._missed = await asyncio.to_thread(self._saved.load)
         self._is_behind = self._missed != _NOTHING
         await self._check()
-        self._tasks = [
-            asyncio.create_task(
-                repeat(self._check, CHECK_SECONDS, _log, "failed to check the state's age"),
-                name="staleness",
-            ),
-            asyncio.create_task(
-                repeat(self._investigate, ROUND_SECONDS, _log, "failed to look for missed changes"),
-                name="querying missed changes",
-            ),
-        ]
-
-    async def stop(self) -> None:
-        """Stop checking."""
-        await cancel_and_wait(*self._tasks)
+        tasks.every(CHECK_SECONDS, self._check, name="staleness check")
+        tasks.every(ROUND_SECONDS, self._investigate, name="missed changes")
         await self._saved.close()
 
     def record_change(self, diff: StateDiff, restricted: Collection[str] | None) -> None:

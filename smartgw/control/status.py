@@ -12,7 +12,7 @@ from smartgw.base.build import native
 from smartgw.base.os.resources import has_memory_to_compile
 from smartgw.control.health.capacity import exhaustion_findings
 from smartgw.control.health.compiled import compilation_findings, is_build_running
-from smartgw.control.health.problems import PYTHON_CHANGED
+from smartgw.control.health.problems import PYTHON_CHANGED, job_findings
 from smartgw.control.health.redis_health import RedisHealth
 from smartgw.control.readiness import ReadinessTracker
 from smartgw.control.services import Services
@@ -22,6 +22,7 @@ from smartgw.telemetry.counters import Counters
 from smartgw.telemetry.metrics import Family, by_label, counter, gauge
 from smartgw.telemetry.outcomes import totals
 from smartgw.telemetry.problem import Finding
+from smartgw_hosts.tasks import failing_jobs
 from smartgw_hosts.version import python_changed
 
 
@@ -57,6 +58,7 @@ class GatewayHealth:
         yield from context.nats.findings()
         yield from self._issuer_findings()
         yield from context.data_plane.findings()
+        yield from job_findings(failing_jobs())
         yield from context.recovery.findings(time.time())
         yield from context.applier.findings()
         yield from self._redis.findings(counters, time.monotonic())

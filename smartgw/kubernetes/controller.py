@@ -27,7 +27,7 @@ from smartgw_hosts.backoff import Backoff
 from smartgw_hosts.containers.kubernetes.client import ApiError, Client
 from smartgw_hosts.containers.kubernetes.external_names import ExternalNames
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
-from smartgw_hosts.tasks import wait_at_most
+from smartgw_hosts.tasks import Tasks, wait_at_most
 
 logger = logging.getLogger(__name__)
 
@@ -137,9 +137,9 @@ class Leader:
 
     async def run(self, changed: asyncio.Event) -> None:
         """Reconcile whenever `changed` is set, and periodically, until canceled."""
-        async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(self._reporter.run())
-            tasks.create_task(self._names.run(changed.set))
+        async with Tasks() as tasks:
+            self._reporter.start(tasks)
+            tasks.supervise(lambda: self._names.run(changed.set), name="external names")
             resync_at = 0.0
             backoff = Backoff(_RETRY_SECONDS, _RESYNC_SECONDS)
             while True:

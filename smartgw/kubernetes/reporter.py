@@ -17,7 +17,7 @@ from smartgw.kubernetes.watch import RESOURCES, Watch
 from smartgw_hosts.containers.kubernetes.client import ApiError, Client
 from smartgw_hosts.containers.model import LabelProblem
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
-from smartgw_hosts.tasks import wait_at_most
+from smartgw_hosts.tasks import Tasks, wait_at_most
 from smartgw_hosts.tunnel.inventory import MAX_MESSAGE_LENGTH, MAX_PROBLEMS
 
 logger = logging.getLogger(__name__)
@@ -106,20 +106,16 @@ class Reporter:
             self._events_due.set()
         self._statuses_due.set()
 
-    async def run(self) -> None:
-        async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(self._write_statuses())
-            tasks.create_task(self._record_events())
+    def start(self, tasks: Tasks) -> None:
+        tasks.when(self._statuses_due, self._write_statuses, name="Kubernetes statuses")
+        tasks.supervise(self._record_events, name="Kubernetes events")
 
     async def _write_statuses(self) -> None:
-        while True:
-            await self._statuses_due.wait()
-            self._statuses_due.clear()
-            assert self._report is not None
-            updates = self._updates(self._report)
-            async with asyncio.TaskGroup() as tasks:
-                for _ in range(_CONCURRENT_WRITES):
-                    tasks.create_task(self._write_each(updates))
+        assert self._report is not None
+        updates = self._updates(self._report)
+        async with asyncio.TaskGroup() as tasks:
+            for _ in range(_CONCURRENT_WRITES):
+                tasks.create_task(self._write_each(updates))
 
     def _updates(self, report: Report) -> Iterator[tuple[Observed, Fields]]:
         """Yield the objects whose status must change, until `report` is out of date."""

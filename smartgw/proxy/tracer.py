@@ -10,6 +10,7 @@ from typing import Final
 from smartgw.proxy.log_line import Entry
 from smartgw.proxy.trace_environment import ignored_variables
 from smartgw.telemetry.traces import Trace, parse_traceparent
+from smartgw_hosts.tasks import Tasks
 lazy from smartgw.proxy.trace_exporter import TraceExporter
 lazy from smartgw.settings.gateway import Settings
 
@@ -32,7 +33,7 @@ class Tracer:
         self._sample_rate = 0.0
         self._exporter: TraceExporter | None = None
         self._early: deque[tuple[Trace, Entry]] = deque(maxlen=MAX_EARLY_TRACES)
-        self._loading = asyncio.create_task(self._load(), name="traces")
+        self._loading = Tasks().once(self._load(), name="trace exporter")
 
     def configure(self, url: str | None, sample_rate: float) -> None:
         """Apply the collector's URL, which is None while tracing is off, and the sample rate."""

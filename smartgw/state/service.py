@@ -20,7 +20,7 @@ from smartgw.state.view import OnChange
 from smartgw.telemetry.metrics import Family, counter, gauge
 from smartgw.telemetry.problem import Finding
 from smartgw_hosts.nats_client.client import NatsClient
-from smartgw_hosts.tasks import cancel_and_wait
+from smartgw_hosts.tasks import Tasks
 
 RESYNC_SECONDS = 300.0
 """The interval between comparisons of the state with the bucket, which find missed changes."""
@@ -197,7 +197,7 @@ class SharedState(SyncedState):
         )
         self._on_change = on_change
         self._unsaved = asyncio.Event()
-        self._tasks: list[asyncio.Task[None]] = []
+        self._tasks = Tasks()
         super().__init__(self.store, None)
         if settings.state.dir is not None:
             self._disk_cache = StateFileWriter(
@@ -222,14 +222,12 @@ class SharedState(SyncedState):
     async def start(self) -> None:
         self.store.start()
         await super().start()
-        self._tasks = [
-            asyncio.create_task(self._save_changes(), name="saving changes"),
-            asyncio.create_task(self._check_writes(), name="checking writes"),
-        ]
+        self._tasks.when(self._unsaved, self._save_changes, name="state saving")
+        self._tasks.supervise(self._check_writes, name="write checks")
         await self._nats.start()
 
     async def stop(self) -> None:
-        await cancel_and_wait(*self._tasks)
+        await self._tasks.stop()
         await super().stop()
         await self.store.stop()
         await self._nats.stop()
@@ -247,10 +245,8 @@ class SharedState(SyncedState):
 
     async def _save_changes(self) -> None:
         """Save changes as they arrive, or a power loss would revive a revoked credential."""
-        while await self._unsaved.wait():
-            self._unsaved.clear()
-            with suppress(OSError):  # the disk cache reports the error, and tries again
-                await self.wait_until_saved(retry=False)
+        with suppress(OSError):  # the disk cache reports the error, and tries again
+            await self.wait_until_saved(retry=False)
 
 
 _COUNTER_HELP = {

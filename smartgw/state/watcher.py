@@ -37,7 +37,7 @@ from smartgw_hosts.backoff import backoff_delay
 from smartgw_hosts.nats_client.client import NatsClient, NatsUnavailable
 from smartgw_hosts.nats_client.queue import Delivery
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
-from smartgw_hosts.tasks import BackgroundService, wait_at_most
+from smartgw_hosts.tasks import Tasks, wait_at_most
 
 HEARTBEAT_INTERVAL: Final = 1.0
 """The heartbeat interval of an idle consumer, in seconds."""
@@ -217,7 +217,7 @@ class BucketSink(Protocol):
     def caught_up(self) -> None: ...
 
 
-class BucketFollower(BackgroundService):
+class BucketFollower:
     """Streams a bucket's entries to a sink. Create it before starting the NATS client.
 
     Attributes:
@@ -249,6 +249,7 @@ class BucketFollower(BackgroundService):
         hints_file: Path | None = None,
     ) -> None:
         self._kind = kind
+        self._tasks = Tasks()
         self._raw = raw
         self._must_reload = False
         self._check: LossCheck | None = None
@@ -303,11 +304,11 @@ class BucketFollower(BackgroundService):
         """Start watching the bucket in the background."""
         self.needs_restore = False
         self.bad_reads = 0
-        self._task = asyncio.create_task(self._run(), name="durable state")
+        self._tasks.supervise(self._run, name="bucket watch")
 
     async def stop(self) -> None:
         """Stop watching the bucket."""
-        await super().stop()
+        await self._tasks.stop()
         if self._comparison is not None:
             await self._comparison.stop()
 
@@ -368,9 +369,9 @@ class BucketFollower(BackgroundService):
             except (WatchInterrupted, NatsUnavailable, JetStreamError) as error:
                 self.bad_reads = 0  # replicas may lag again after an outage
                 self._on_session_error(error)
-            except Exception as error:  # a bug must not stop state updates for good
+            except Exception:
                 self._on_session_error(WatchInterrupted("internal error"))
-                self._log(logging.ERROR, "internal", "state: unexpected error", error=error)
+                raise
             retries = 0 if time.monotonic() - started > max_delay else retries + 1
             delay = backoff_delay(retries, min_delay, max_delay)
             await asyncio.sleep(delay * (0.5 + random.random() / 2))

@@ -15,7 +15,7 @@ from smartgw_hosts.containers.pool import ContainerPool
 from smartgw_hosts.http.writer import FlushQueue
 from smartgw_hosts.protocol.messages import APP_UNHEALTHY, Description
 from smartgw_hosts.sidecar.upstream import AppPool
-from smartgw_hosts.tasks import cancel_and_wait, wait_at_most
+from smartgw_hosts.tasks import Tasks, first_of, wait_at_most
 from smartgw_hosts.tunnel.agent import TunnelClient, TunnelOptions
 from smartgw_hosts.tunnel.connection import TunnelConnection
 from smartgw_hosts.tunnel.http2_app import Http2AppPool
@@ -72,7 +72,7 @@ class _Backend:
     """A container with its connections. It is a `ContainerTarget`."""
 
     def __init__(
-        self, container: Container, flush_queue: FlushQueue, windows: WindowBudget
+        self, container: Container, flush_queue: FlushQueue, windows: WindowBudget, tasks: Tasks
     ) -> None:
         self.relabel(container)
         self.connections = ContainerPool(container)
@@ -81,7 +81,7 @@ class _Backend:
             self.pool = Http2AppPool(self.connections, flush_queue, windows)
             if container.host_header is not None:
                 self.pool.pseudo_headers[b":authority"] = container.host_header.encode()
-        self.watch = asyncio.create_task(self.connections.watch(), name="smartgw-container")
+        self.watch = tasks.supervise(self.connections.watch, name="container checks")
 
     def relabel(self, container: Container) -> None:
         self.container = container
@@ -148,7 +148,10 @@ class ContainerAgent(TunnelClient):
         self._on_url = on_url
         self._apps: set[str] = set()
         self._apps_with_url: set[str] = set()
+        self._checks = Tasks()
         self._listed = asyncio.Event()
+        self._source_ended = asyncio.Event()
+        self._source_error: Exception | None = None
         self._changed = asyncio.Event()
         self._backends: dict[bytes, _Backend] = {}
         self._retired: list[_Backend] = []
@@ -164,34 +167,33 @@ class ContainerAgent(TunnelClient):
 
     async def wait(self) -> None:
         """Block until a newer process takes over or the source fails, then raise the reason."""
-        superseded = asyncio.create_task(super().wait())
+        await first_of(super().wait(), self._source_ended.wait())
+        if self._source_error is not None:
+            raise self._source_error
+
+    async def _follow_source(self) -> None:
         try:
-            tasks = (superseded, *self._tasks)
-            done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-            await (superseded if self._superseded.is_set() else done.pop())
-        finally:
-            await cancel_and_wait(superseded)
+            await self._source.run(self._apply)
+        except Exception as error:  # a source retries whatever can pass, so this ends the agent
+            self._source_error = error
+        self._source_ended.set()
+        self._listed.set()
 
     async def _start(self) -> None:
-        listing = asyncio.create_task(
-            self._source.run(self._apply), name="smartgw-container-source"
-        )
-        listing.add_done_callback(lambda _: self._listed.set())
-        self._tasks.append(listing)
+        self._tasks.once(self._follow_source(), name="container source")
         await self._listed.wait()
-        if listing.done():
-            listing.result()
+        if self._source_error is not None:
+            raise self._source_error
         with suppress(TimeoutError):
             async with asyncio.timeout(FIRST_CHECKS_TIMEOUT):
                 for backend in list(self._backends.values()):
                     await backend.connections.first_result.wait()
         self._publish()
-        self._tasks.append(asyncio.create_task(self._maintain(), name="smartgw-containers"))
+        self._tasks.supervise(self._maintain, name="containers")
 
     async def _close(self) -> None:
-        backends = [*self._backends.values(), *self._retired]
-        await cancel_and_wait(*(backend.watch for backend in backends))
-        for backend in backends:
+        await self._checks.stop()
+        for backend in (*self._backends.values(), *self._retired):
             backend.close()
 
     # ---- the source ----
@@ -240,7 +242,7 @@ class ContainerAgent(TunnelClient):
 
     def _new_backend(self, container: Container, previous: _Backend | None) -> _Backend:
         _log.info("added %s to app %s", _describe(container), container.app)
-        backend = _Backend(container, self._flush_queue, self.windows)
+        backend = _Backend(container, self._flush_queue, self.windows, self._checks)
 
         def on_change(_ready: bool) -> None:
             backend.connections.track_downtime()

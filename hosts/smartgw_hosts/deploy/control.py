@@ -20,7 +20,7 @@ from typing import Final
 from smartgw_hosts import system
 from smartgw_hosts.deploy.checks import BrokenVersion, Checks, verify
 from smartgw_hosts.sidecar.upstream import AppPool
-from smartgw_hosts.tasks import cancel_and_wait, spawn
+from smartgw_hosts.tasks import Tasks, first_of
 
 _SOCKET_NAME: Final = "control.sock"
 
@@ -59,7 +59,7 @@ async def accepting_deploys(
     host_id: str, directory: Path, current: AppPool, new_version: NewVersion
 ) -> AsyncIterator[None]:
     """Compare new versions with the `current` one for the duration of the block."""
-    tasks: set[asyncio.Task[None]] = set()
+    tasks = Tasks()
     one_at_a_time = asyncio.Lock()
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -80,19 +80,20 @@ async def accepting_deploys(
                 with closing(new_version(request.options)) as new:
                     await _judge(current, new, request.checks, reader, send)
 
+    def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        tasks.once(serve(reader, writer), name="deploy check")
+
     with ExitStack() as stack:
         try:
             with socket_path(directory) as path:
-                server = await asyncio.start_server(
-                    lambda reader, writer: spawn(tasks, serve(reader, writer)), sock=_bind(path)
-                )
+                server = await asyncio.start_server(accept, sock=_bind(path))
             stack.callback(server.close)
         except OSError as error:
             _log.warning("deploys cannot ask this process to try a new version: %s", error)
         try:
             yield
         finally:
-            await cancel_and_wait(*tasks)
+            await tasks.stop()
 
 
 def _bind(path: str) -> socket.socket:
@@ -114,14 +115,13 @@ async def _judge(
     send: Callable[[str, str], None],
 ) -> None:
     """Send the verdict on a new version, unless the command ends first."""
-    command_ends = asyncio.ensure_future(command.read(1))
-    verifying = asyncio.ensure_future(verify(old, new, checks, lambda text: send("progress", text)))
-    try:
-        await asyncio.wait((command_ends, verifying), return_when=asyncio.FIRST_COMPLETED)
-        if verifying.done():
-            verifying.result()
+
+    async def send_verdict() -> None:
+        try:
+            await verify(old, new, checks, lambda text: send("progress", text))
+        except BrokenVersion as error:
+            send("failed", str(error))
+        else:
             send("passed", "")
-    except BrokenVersion as error:
-        send("failed", str(error))
-    finally:
-        await cancel_and_wait(command_ends, verifying)
+
+    await first_of(send_verdict(), command.read(1))

@@ -15,7 +15,7 @@ from smartgw_hosts.nats_client.credentials import NatsCredentials
 from smartgw_hosts.ownership import clusters
 from smartgw_hosts.ownership.source import FetchedList, NoListReason
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
-from smartgw_hosts.tasks import BackgroundService
+from smartgw_hosts.tasks import Tasks
 from smartgw_hosts.tunnel.dial import TunnelRefused
 from smartgw_hosts.write_guard import POLL_INTERVAL, WriteGuard
 
@@ -37,7 +37,7 @@ def extra_pause(failing_for: float, spread: float) -> float:
     return spread * min(max(0.0, failing_for - _RESTART_SECONDS), _MAX_BACKOFF_SECONDS)
 
 
-class Renewal(BackgroundService):
+class Renewal:
     """Checks in every few seconds, and passes the results to the NATS client and the write guard.
 
     The NATS user's key is derived from the host's, so no NATS secret is stored or transmitted.
@@ -54,6 +54,7 @@ class Renewal(BackgroundService):
         apps: Callable[[], tuple[str, ...]],
     ) -> None:
         self.app_url = ""
+        self._tasks = Tasks()
         self._app_refusal = ""
         self._client = client
         self._nats = nats
@@ -67,10 +68,10 @@ class Renewal(BackgroundService):
         self._log = RateLimitedLogger(30.0, _log)
 
     def start(self) -> None:
-        self._task = asyncio.create_task(self._run(), name="smartgw-host-check-in")
+        self._tasks.supervise(self._run, name="host check-in")
 
     async def stop(self) -> None:
-        await super().stop()
+        await self._tasks.stop()
         self._client.close()
 
     async def check_in(self) -> None:
@@ -132,7 +133,7 @@ class Renewal(BackgroundService):
                 wait = error.wait if isinstance(error, TunnelRefused) else 0.0
                 failing_for = time.monotonic() - succeeded_at - POLL_INTERVAL
                 await asyncio.sleep(wait + extra_pause(failing_for, random.random()))
-            except Exception as error:  # keep trying, or the credentials would expire
+            except Exception:
                 self._guard.update(None)
-                self._log(logging.ERROR, "fault", "failed to check in; retrying", error=error)
+                raise
             await self._guard.wait_for_next_poll()

@@ -23,7 +23,7 @@ from smartgw_hosts.nats_client.credentials import NatsCredentials
 from smartgw_hosts.nats_client.queue import Delivery, Handler, NatsQueue, QueuedSubscription
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.resolver import CachingResolver
-from smartgw_hosts.tasks import wait_at_most
+from smartgw_hosts.tasks import Tasks, wait_at_most
 
 _log = logging.getLogger(__name__)
 
@@ -141,7 +141,8 @@ class NatsClient:
         """Monotonic time of the last reconnection after an outage."""
         self._connection: NatsConnection | None = None
         self._lost_at: float | None = None  # monotonic; None before the first connection
-        self._task: asyncio.Task[None] | None = None
+        self._tasks = Tasks()
+        self._is_started = False
         self._up = asyncio.Event()
         self._reconfigured = asyncio.Event()
         self.counters: dict[str, int] = dict.fromkeys(
@@ -234,7 +235,7 @@ class NatsClient:
         self, subject: str, handler: Handler, limit: int = MAX_QUEUED_MESSAGES
     ) -> None:
         """Like `subscribe`, but the handler receives a `Delivery` and may return a `Job`."""
-        assert self._task is None, "subscribe before start()"
+        assert not self._is_started, "subscribe before start()"
         self.queue.subscriptions[subject] = QueuedSubscription(handler, limit)
 
     def publish(
@@ -279,18 +280,17 @@ class NatsClient:
 
     async def start(self) -> None:
         """Start connecting in the background."""
-        assert self._task is None, "already started"
-        self._task = asyncio.create_task(self._supervise(), name="bus")
+        assert not self._is_started, "already started"
+        self._is_started = True
+        self._tasks.supervise(self._supervise, name="NATS connection")
 
     async def stop(self) -> None:
         """Flush published messages for up to 1 s, then disconnect. Safe to call more than once."""
-        connection, task = self._connection, self._task
+        connection = self._connection
         if connection is not None and connection.alive:
             with contextlib.suppress(Exception):
                 await connection.round_trip(min(1.0, self._timeout))
-        if task is not None:
-            task.cancel()
-            await asyncio.wait({task})
+        await self._tasks.stop()
         self.queue.close()
 
     # --- the connection
@@ -300,11 +300,9 @@ class NatsClient:
         while True:
             started_at = time.monotonic()
             self._reconfigured.clear()
-            try:
+            with self._tasks.guard("NATS connection"):
                 if (dialed := await self._dial_any()) is not None:
                     await self._serve(*dialed)
-            except Exception as error:  # a bug must not leave the gateway permanently disconnected
-                self._log(logging.ERROR, "supervisor", "nats: unexpected error", error=error)
             min_delay, max_delay = self._backoff
             attempt = 0 if time.monotonic() - started_at > 2 * max_delay else attempt + 1
             delay = backoff_delay(attempt, min_delay, max_delay) * random.random()

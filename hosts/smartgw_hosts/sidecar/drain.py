@@ -14,7 +14,7 @@ from enum import Enum, auto
 from typing import Final, Protocol
 
 from smartgw_hosts.http.subscriptions import is_subscription
-from smartgw_hosts.tasks import cancel_and_wait, check_shutdown_timeout, wait_at_most
+from smartgw_hosts.tasks import Tasks, check_shutdown_timeout, wait_at_most
 
 LONG_DRAIN_SECONDS: Final = 300.0
 """For answers that may never end, and for all answers at a host that was told to stop."""
@@ -106,10 +106,10 @@ class Drain:
         Args:
             changed: Is set when the last connection closes.
         """
-        asking = asyncio.create_task(self._follow_substitutes(), name="smartgw-host-drain")
         busy_at = time.monotonic()
         cut_earlier = len(self.cut)  # an app's agent drains on a signal, and again when it exits
-        try:
+        async with Tasks() as tasks:
+            tasks.supervise(self._follow_substitutes, name="substitute checks")
             while is_connected():
                 now = time.monotonic()
                 for request in [each for each in requests() if each not in self.cut]:
@@ -124,8 +124,6 @@ class Drain:
                     break
                 changed.clear()
                 await wait_at_most(changed, _POLL_SECONDS)
-        finally:
-            await cancel_and_wait(asking)
         if text := describe([*self.cut.values()][cut_earlier:]):
             _log.warning("cut off %s; a longer --shutdown-timeout gives them more time", text)
 

@@ -11,7 +11,7 @@ from smartgw_hosts.protocol.ids import check_id
 from smartgw_hosts.sidecar.options import expand_port, read_app_address
 from smartgw_hosts.sidecar.provider import Provider
 from smartgw_hosts.sidecar.upstream import AppPool
-from smartgw_hosts.tasks import cancel_and_wait
+from smartgw_hosts.tasks import Tasks
 
 ANY_DEPLOYMENT: Final = "{id}"
 """Placeholder for the deployment id in a URL template."""
@@ -33,6 +33,7 @@ class DeploymentPool(AppPool):
         super().__init__(host, port, provider=provider)
         self._servers = servers
         self._pools: dict[str, AppPool] = {}
+        self._tasks = Tasks()
         self._watches: dict[AppPool, asyncio.Task[None]] = {}
 
     @property
@@ -50,9 +51,9 @@ class DeploymentPool(AppPool):
             for deployment in self._servers:
                 if deployment != ANY_DEPLOYMENT and deployment not in self._pools:
                     self._add(deployment)
-            await super().watch()
+            await self._tasks.supervise(super().watch, name="app checks")
         finally:
-            await cancel_and_wait(*self._watches.values())
+            await self._tasks.stop()
 
     def for_request(self, request: RequestHead) -> AppPool:
         deployment = _requested_deployment(request)
@@ -83,7 +84,7 @@ class DeploymentPool(AppPool):
                 pool.first_result.set()
             pool.fails_fast = True
             pool.on_change = lambda _: self.on_change(self.ready)
-            self._watches[pool] = asyncio.create_task(pool.watch(), name="sidecar-deployment")
+            self._watches[pool] = self._tasks.supervise(pool.watch, name="deployment checks")
         return pool
 
     def close(self) -> None:

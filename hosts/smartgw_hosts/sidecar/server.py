@@ -24,7 +24,7 @@ from smartgw_hosts.sidecar.model_servers import pool_for
 from smartgw_hosts.sidecar.provider import Provider
 from smartgw_hosts.sidecar.raw import RawConnection
 from smartgw_hosts.sidecar.uploads import UploadBudget
-from smartgw_hosts.tasks import SHUTDOWN_TIMEOUT, cancel_and_wait, wait_at_most
+from smartgw_hosts.tasks import SHUTDOWN_TIMEOUT, Tasks, wait_at_most
 from smartgw_hosts.write_guard import WriteGuard
 
 
@@ -174,7 +174,7 @@ class Sidecar:
         )
         self._empty = asyncio.Event()
         self._listener: asyncio.Server | None = None
-        self._loops: list[asyncio.Task[None]] = []
+        self._tasks = Tasks()
 
     @property
     def port(self) -> int:
@@ -205,10 +205,10 @@ class Sidecar:
             # on a socket passed in by the caller.
             listening.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
             listening.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        self._loops.append(asyncio.create_task(self._sweep_forever(), name="sidecar-sweep"))
+        self._tasks.every(1, self.sweep, name="connection sweep")
         if self._on_app is not None:
             self.pool.on_change = self._on_app
-            self._loops.append(asyncio.create_task(self.pool.watch(), name="sidecar-app"))
+            self._tasks.supervise(self.pool.watch, name="app checks")
             # Wait so that the first announcement reports the app's actual state.
             await wait_at_most(self.pool.first_result, FIRST_CHECK_TIMEOUT)
 
@@ -232,7 +232,7 @@ class Sidecar:
         for connection in self._slots.all():
             connection.cut()
         self.pool.close()
-        await cancel_and_wait(*self._loops)
+        await self._tasks.stop()
         await asyncio.sleep(0)  # the transports' last callbacks
 
     async def hand_over(self) -> None:
@@ -287,8 +287,3 @@ class Sidecar:
                 reset(connection.transport)
             elif connection.deadline <= now:
                 connection.expire()
-
-    async def _sweep_forever(self) -> None:
-        while True:
-            await asyncio.sleep(1)
-            self.sweep()

@@ -8,6 +8,7 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from typing import Final, Required, Self, TypedDict, Unpack
 
@@ -34,7 +35,7 @@ from smartgw_hosts.sidecar.uploads import UploadBudget
 from smartgw_hosts.sidecar.upstream import AppPool
 from smartgw_hosts.signals import LeaveOnSignal
 from smartgw_hosts.system import state_directory, use_bbr_if_distant
-from smartgw_hosts.tasks import SHUTDOWN_TIMEOUT, cancel_and_wait, spawn, wait_at_most
+from smartgw_hosts.tasks import SHUTDOWN_TIMEOUT, Tasks, wait_at_most
 from smartgw_hosts.text import read_text
 from smartgw_hosts.tunnel.connection import Containers, TunnelConnection
 from smartgw_hosts.tunnel.dial import GatewayConnection, GatewayDialer, TunnelRefused
@@ -190,9 +191,8 @@ class TunnelClient(ABC):
         self._opening: set[str] = set()
         self._extra_timers: dict[str, asyncio.TimerHandle] = {}
         self._listed_tunnels: set[TunnelConnection] = set()
-        self._dials: set[asyncio.Task[None]] = set()
         self._wake = asyncio.Event()
-        self._tasks: list[asyncio.Task[None]] = []
+        self._tasks = Tasks()
         self._stopping = False
         self._superseded = asyncio.Event()
         self._was_accepted = False
@@ -269,10 +269,8 @@ class TunnelClient(ABC):
         except BaseException:
             await self.__aexit__(None, None, None)
             raise
-        self._tasks.append(
-            asyncio.create_task(self._maintain_tunnels(), name="smartgw-host-tunnels")
-        )
-        self._tasks.append(asyncio.create_task(self._watch_python(), name="smartgw-host-python"))
+        self._tasks.supervise(self._maintain_tunnels, name="tunnels")
+        self._tasks.supervise(self._watch_python, name="Python check")
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -281,7 +279,7 @@ class TunnelClient(ABC):
     async def leave(self) -> None:
         """Leave the rotation for good, and let the requests in progress finish."""
         self._stopping = True
-        await cancel_and_wait(*self._tasks, *self._dials)
+        await self._tasks.stop()
         await self._drain_tunnels()
 
     def hand_over(self) -> None:
@@ -404,7 +402,7 @@ class TunnelClient(ABC):
                 self._standby = False
             self._wake.clear()
             for target in self._plan.start(time.monotonic()):
-                spawn(self._dials, self._dial(target), name="smartgw-host-dial")
+                self._tasks.supervise(partial(self._dial, target), name="tunnel dial")
             # After a restart, the host needs the addresses that it can reach.
             self._working_urls = {
                 url: self._working_urls.get(url, url) for url in self._plan.known_urls()
@@ -804,7 +802,7 @@ class TunnelAgent(TunnelClient):
         if self._description.http2:
             self.pool = Http2AppPool(self._app, self._flush_queue, self.windows)
         self._app.on_change = lambda up: self.update(ready=up, reason=self._app.reason)
-        self._tasks.append(asyncio.create_task(self._app.watch(), name="smartgw-host-app"))
+        self._tasks.supervise(self._app.watch, name="app checks")
         # Wait so that the first handshake reports the app's actual state.
         await wait_at_most(self._app.first_result, FIRST_CHECK_TIMEOUT)
 

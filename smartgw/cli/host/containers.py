@@ -17,7 +17,7 @@ from smartgw.client.errors import CommandError
 from smartgw_hosts.containers.model import Inventory, LabelProblem, Source
 from smartgw_hosts.deploy.app_check import CheckResult
 from smartgw_hosts.protocol.enrollment import allows
-from smartgw_hosts.tasks import cancel_and_wait
+from smartgw_hosts.tasks import first_of
 
 # These need the libraries of the `containers` extra.
 lazy from smartgw_hosts.containers.agent import ContainerAgent
@@ -150,12 +150,6 @@ def _restrict(inventory: Inventory, patterns: tuple[str, ...]) -> Inventory:
 async def _list_once(source: Source) -> Inventory | None:
     """Return the source's first listing, or None if there is none in time."""
     listings: asyncio.Queue[Inventory] = asyncio.Queue()
-    running = asyncio.create_task(source.run(listings.put_nowait))
-    first = asyncio.create_task(listings.get())
-    try:
-        done, _ = await asyncio.wait(
-            (running, first), timeout=LIST_TIMEOUT, return_when=asyncio.FIRST_COMPLETED
-        )
-        return done.pop().result() if done else None
-    finally:
-        await cancel_and_wait(running, first)
+    return await first_of(
+        listings.get(), source.run(listings.put_nowait), asyncio.sleep(LIST_TIMEOUT)
+    )

@@ -24,7 +24,7 @@ from smartgw_hosts.joining.identity import pin_file_for
 from smartgw_hosts.joining.renewal import Renewal
 from smartgw_hosts.protocol.addresses import Address
 from smartgw_hosts.sidecar.server import Sidecar
-from smartgw_hosts.tasks import cancel_and_wait
+from smartgw_hosts.tasks import Tasks, first_of
 from smartgw_hosts.text import read_text, trusting
 from smartgw_hosts.tunnel.dial import TunnelRefused
 
@@ -96,14 +96,15 @@ async def _serve(sidecar: Sidecar, agent: HostAgent, host: Host, direct: Direct)
             apps = ", ".join(ascii(app)[1:-1] for app in agent.description.apps)
             text = "host for %s: listening on %s, forwarding to %s, announced as %s"
             _log.info(text, apps, direct.listen.authority, host.address, direct.announce)
-            reporting = asyncio.create_task(_report_when_verified(sidecar, agent, host))
+            tasks = Tasks()
+            tasks.once(_report_when_verified(sidecar, agent, host), name="start report")
             try:
                 async with takeover.in_charge():
                     if new_address := await _wait(host, direct, takeover):
                         return new_address
                 await _hand_over(sidecar, agent, takeover)
             finally:
-                await cancel_and_wait(reporting)
+                await tasks.stop()
                 _log.info("shutting down: waiting for in-flight requests to finish")
     return None
 
@@ -137,14 +138,10 @@ async def _start(
 
 async def _wait(host: Host, direct: Direct, takeover: Takeover) -> str | None:
     """Return the machine's new URL if it changes, or None once this process has been replaced."""
-    tasks: list[asyncio.Task[str | None]] = [asyncio.create_task(takeover.wait_until_replaced())]
     if direct.detects_address and host.join:
-        tasks.append(asyncio.create_task(token.next_address(host.join, direct)))
-    try:
-        done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-        return done.pop().result()
-    finally:
-        await cancel_and_wait(*tasks)
+        return await first_of(takeover.wait_until_replaced(), token.next_address(host.join, direct))
+    await takeover.wait_until_replaced()
+    return None
 
 
 async def _hand_over(sidecar: Sidecar, agent: HostAgent, takeover: Takeover) -> None:

@@ -25,7 +25,7 @@ from smartgw.cli.host.options import Host
 from smartgw_hosts import keyfile, system
 from smartgw_hosts.joining.identity import short_digest
 from smartgw_hosts.sidecar.options import AppAddress
-from smartgw_hosts.tasks import cancel_and_wait
+from smartgw_hosts.tasks import Tasks
 
 _PREFIX: Final = "smartgw-host."
 _THIS_MACHINE: Final = ("localhost", "127.0.0.1", "::1", "0.0.0.0", "::")
@@ -144,7 +144,7 @@ def _escape(value: object) -> str:
 @asynccontextmanager
 async def discoverable(host: Host) -> AsyncIterator[None]:
     """Answer the other hosts on this machine for the duration of the block, where possible."""
-    tasks: list[asyncio.Task[None]] = []
+    tasks = Tasks()
     with ExitStack() as stack:
         if system.HAS_UNIX_SOCKETS and host.provider is not None:
             with suppress(OSError, keyfile.KeyFileError):
@@ -159,11 +159,11 @@ async def discoverable(host: Host) -> AsyncIterator[None]:
                     stack.callback(path.unlink, missing_ok=True)
                 listener.listen()
                 listener.setblocking(False)
-                tasks.append(asyncio.create_task(_answer(listener, host), name="smartgw-neighbors"))
+                tasks.supervise(lambda: _answer(listener, host), name="neighbor answers")
         try:
             yield
         finally:
-            await cancel_and_wait(*tasks)
+            await tasks.stop()
 
 
 async def _answer(listener: socket.socket, host: Host) -> None:

@@ -19,7 +19,7 @@ from smartgw_hosts import keyfile, system
 from smartgw_hosts.deploy.app_check import CheckResult, check_app
 from smartgw_hosts.joining.identity import beside, pin_file_for
 from smartgw_hosts.sidecar.upstream import AppPool
-from smartgw_hosts.tasks import cancel_and_wait, spawn
+from smartgw_hosts.tasks import Tasks, first_of
 from smartgw_hosts.text import trusting
 from smartgw_hosts.tunnel.handshake import HandshakeReason
 from smartgw_hosts.write_guard import WriteGuard
@@ -29,7 +29,7 @@ lazy from smartgw_hosts.tunnel.dial import TunnelRefused
 
 _log = logging.getLogger("smartgw.host")
 _POLL_SECONDS = 0.02
-_reports: set[asyncio.Task[None]] = set()
+_tasks = Tasks()
 
 
 def run(host: Host) -> int:
@@ -90,7 +90,7 @@ def _connection(host: Host) -> Tunnel:
 
 
 def _report_soon(host: Host, url: str) -> None:
-    spawn(_reports, report_started(host, url), name="smartgw-host-report")
+    _tasks.once(report_started(host, url), name="start report")
 
 
 def _create_agent(host: Host) -> TunnelAgent:
@@ -156,19 +156,15 @@ async def _serve(host: Host, agent: TunnelClient, name: str) -> None:
 
 async def _wait(host: Host, agent: TunnelClient, takeover: Takeover) -> None:
     """Return once this process has been replaced. Raises Superseded, Replaced or CommandError."""
-    tasks = [asyncio.create_task(agent.wait()), asyncio.create_task(takeover.wait_until_replaced())]
+    endings = [agent.wait(), takeover.wait_until_replaced()]
     # A service gets a new token together with a new process, which this one must not compete with.
     follows_token = host.options.source and service_directory(host) is None
     if follows_token and host.options.join_file and host.join:
-        tasks.append(asyncio.create_task(watch_file(host.options.join_file, host.join)))
+        endings.append(watch_file(host.options.join_file, host.join))
     elif host.join and not (host.options.source or host.options.join_file):
         # Services and agents keep trying, because their supervisor would only restart them.
-        tasks.append(asyncio.create_task(_fail_on_unusable_token(agent)))
-    try:
-        done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-        done.pop().result()
-    finally:
-        await cancel_and_wait(*tasks)
+        endings.append(_fail_on_unusable_token(agent))
+    await first_of(*endings)
 
 
 async def _fail_on_unusable_token(agent: TunnelClient) -> None:

@@ -57,7 +57,7 @@ from smartgw_hosts.protocol.identity import Identity, decode64, encode64
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.protocol.strict_json import parse_object
 from smartgw_hosts.resolver import CachingResolver
-from smartgw_hosts.tasks import cancel_and_wait, spawn
+from smartgw_hosts.tasks import Tasks
 from smartgw_hosts.verified_tls import verified_tls
 
 _log = logging.getLogger(__name__)
@@ -246,38 +246,34 @@ class IssuerKeys:
         self._log = RateLimitedLogger(600.0, _log)
         self._last_read_at = float("-inf")
         self._read_task: asyncio.Task[None] | None = None
-        self._poll_task: asyncio.Task[None] | None = None
+        self.tasks = Tasks()
 
     def start(self) -> None:
         """Load the configured keys, or start polling the URL."""
         if self._jwks is not None:
             self._apply(self._jwks.encode())
         else:
-            self._poll_task = asyncio.create_task(self._poll(), name=f"keys of {self.name}")
-
-    async def stop(self) -> None:
-        """Stop polling the source."""
-        await cancel_and_wait(self._poll_task, self._read_task)
+            self.tasks.supervise(self._poll, name="issuer key polls")
 
     async def renew(self) -> bool:
         """Reload the keys to find an unknown key id, unless they were reloaded recently.
 
         Concurrent callers share one reload. Return whether the keys were reloaded.
         """
-        if self._read_task is None:
-            if self._jwks is not None or self._clock() < self._last_read_at + MIN_RELOAD_SECONDS:
-                return False
-            self._read_task = asyncio.create_task(
-                self._read(), name=f"renewing keys of {self.name}"
-            )
-        await asyncio.shield(self._read_task)
+        is_recent = self._clock() < self._last_read_at + MIN_RELOAD_SECONDS
+        if self._read_task is None and (self._jwks is not None or is_recent):
+            return False
+        await self._share_read()
         return True
+
+    async def _share_read(self) -> None:
+        if self._read_task is None:
+            self._read_task = self.tasks.once(self._read(), name="issuer keys")
+        await asyncio.shield(self._read_task)
 
     async def _poll(self) -> None:
         while True:
-            if self._read_task is None:
-                self._read_task = asyncio.create_task(self._read())
-            await asyncio.shield(self._read_task)
+            await self._share_read()
             await asyncio.sleep(RETRY_SECONDS if self.error else URL_POLL_SECONDS)
 
     async def _read(self) -> None:
@@ -288,6 +284,9 @@ class IssuerKeys:
                 self._apply(url)
             else:
                 self._apply(await _fetch_document(url, self._resolver, self._tls))
+        except Exception:
+            self._apply(KeyLoadFailure("could not be read because of an internal error"))
+            raise
         finally:
             self._read_task = None
 
@@ -391,7 +390,7 @@ class Credentials:
         self.auth = auth
         self._sources: dict[str, IssuerKeys] = {}
         self._issuers: dict[str, Issuer] = {}
-        self._stopping: set[asyncio.Task[None]] = set()
+        self._tasks = Tasks()
         self._started = False
 
     def start(self) -> None:
@@ -404,11 +403,12 @@ class Credentials:
         self.auth = auth
         if self._started:
             for source in self._sync_sources():
-                spawn(self._stopping, source.stop())
+                self._tasks.once(source.tasks.stop(), name="issuer removal")
 
     async def stop(self) -> None:
         """Stop polling for keys."""
-        await asyncio.gather(*self._stopping, *(source.stop() for source in self._sources.values()))
+        await asyncio.gather(*(source.tasks.stop() for source in self._sources.values()))
+        await self._tasks.stop()
 
     def findings(self) -> Iterator[Finding]:
         """Yield a finding if any issuer's keys cannot be loaded."""

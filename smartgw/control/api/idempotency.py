@@ -44,7 +44,7 @@ from smartgw.state.kinds import describe_key
 from smartgw_hosts.nats_client.client import NatsUnavailable
 from smartgw_hosts.protocol.identity import Identity
 from smartgw_hosts.protocol.strict_json import parse_object
-from smartgw_hosts.tasks import wait_at_most
+from smartgw_hosts.tasks import Tasks, wait_at_most
 
 HEADER: Final = "Idempotency-Key"
 REPLAYED_HEADER: Final = "Idempotent-Replayed"
@@ -211,7 +211,7 @@ class IdempotentWrites:
 
     def __init__(self, gateway: ApiServices) -> None:
         self._gateway = gateway
-        self._leases: set[asyncio.Task[None]] = set()
+        self._tasks = Tasks()
         self._stored_bytes: Counter[frozenset[str]] = Counter()
         self._day_ends = 0.0
 
@@ -236,9 +236,7 @@ class IdempotentWrites:
             ) from None
         if isinstance(taken, Result):
             return _replay(taken, author)
-        holding = asyncio.create_task(taken.hold(), name="idempotency key")
-        self._leases.add(holding)
-        holding.add_done_callback(self._leases.discard)
+        holding = self._tasks.once(taken.hold(), name="idempotency key")
         try:
             reply = await write()
             assert isinstance(reply, Reply)

@@ -33,7 +33,7 @@ from smartgw.settings.sections.timeouts import TimeoutsConfig
 from smartgw.transport.timeouts import DeadlineChecker
 from smartgw_hosts.files import write_atomic
 from smartgw_hosts.protocol.addresses import format_authority
-from smartgw_hosts.tasks import cancel_and_wait
+from smartgw_hosts.tasks import Tasks
 
 
 class ConnectionTable[T]:
@@ -403,7 +403,7 @@ class ApiListeners:
         self._served: list[tuple[str, Access]] = []
         self._path = ""
         self._numbers = count()
-        self._cleanup_tasks: set[asyncio.Task[None]] = set()
+        self._tasks = Tasks()
         self._draining: asyncio.Task[None] | None = None
         self._folder: ScratchFolder | None = None
         self._token_retry: asyncio.TimerHandle | None = None
@@ -452,12 +452,12 @@ class ApiListeners:
         if self._internal is not None:
             for site in list(self._internal.sites):
                 await site.stop()
-            self._draining = asyncio.create_task(self._internal.drain())
+            self._draining = self._tasks.once(self._internal.drain(), name="API drain")
 
     async def drained(self) -> None:
         """Wait up to two seconds for the remaining requests after `close_internal`."""
         if self._draining is not None:
-            await self._draining
+            await asyncio.wait([self._draining])
 
     async def open_public(self, *, control: bool) -> str:
         """Start the Unix socket for the data path if necessary, and return its path."""
@@ -465,7 +465,7 @@ class ApiListeners:
         served = [(operation.name, operation.current_access) for operation, _ in operations]
         if self._served != served:
             if self._public is not None:
-                self._cleanup_tasks.add(asyncio.create_task(self._cleanup_later(self._public)))
+                self._tasks.once(self._cleanup_later(self._public), name="API socket cleanup")
             self._public = Runner(self._api.public(control=control), self._timeouts)
             await self._public.setup()
             # Use a new path, so that the old socket keeps serving until the data path has switched.
@@ -478,7 +478,7 @@ class ApiListeners:
         """Stop both listeners."""
         self._cancel_token_retry()
         self._operator.remove()
-        await cancel_and_wait(*self._cleanup_tasks)
+        await self._tasks.stop()
         for runner in (self._internal, self._public):
             if runner is not None:
                 await runner.cleanup()

@@ -21,7 +21,7 @@ from smartgw.control.sync.acks import AckResults
 from smartgw.state.disk.bundle import GENERATION_HEADER
 from smartgw.state.interface import Authorship, DryRunComplete, Intent
 from smartgw.state.review import Review
-from smartgw_hosts.tasks import spawn
+from smartgw_hosts.tasks import Tasks
 
 _MAX_TRACKED_CHANGES: Final = 256
 """The maximum number of changes awaited at once for the audit log. Any others are logged
@@ -43,7 +43,7 @@ class WriteWaiter:
         self._gateway = gateway
         self._audit = audit
         self._idempotent = IdempotentWrites(gateway)
-        self._tracking_tasks: set[asyncio.Task[None]] = set()
+        self._tasks = Tasks()
 
     def wrap(self, bound: BoundOperation) -> BoundOperation:
         """Wrap a write so that it records its author, and honors `wait` and `Idempotency-Key`."""
@@ -131,8 +131,8 @@ class WriteWaiter:
             ids = {"request_id": author.request_id, "generation": author.generation}
             self._audit.event("change.complete", ids | answers.as_json())
 
-        seconds = MAX_WAIT_SECONDS if len(self._tracking_tasks) < _MAX_TRACKED_CHANGES else 0
-        spawn(self._tracking_tasks, record_outcome(seconds), name="end of a change")
+        has_room = self._tasks.running("change audit") < _MAX_TRACKED_CHANGES
+        self._tasks.once(record_outcome(MAX_WAIT_SECONDS if has_room else 0), name="change audit")
 
 
 def _add_fields(reply: Reply, extra: dict[str, object]) -> Reply:

@@ -37,8 +37,8 @@ from smartgw.state.store import JetStreamStore
 from smartgw.telemetry.problem import Finding
 from smartgw_hosts.nats_client.client import NatsClient, NatsUnavailable
 from smartgw_hosts.nats_client.connection import NatsAddress
-from smartgw_hosts.tasks import cancel_and_wait
-from smartgw_hosts.ticks import next_tick, repeat
+from smartgw_hosts.tasks import Tasks
+from smartgw_hosts.ticks import next_tick
 
 ROUND_SECONDS: Final = 1.0
 """Time between two checks. Durations are counted in rounds, which stop while the gateway is
@@ -108,7 +108,7 @@ class NatsMonitor:
         self._query: Callable[[str], Awaitable[None]] | None = None
         self._queried_at = -math.inf
         self._is_suspect = False
-        self._tasks: list[asyncio.Task[None]] = []
+        self._tasks = Tasks()
 
     def connection(
         self, purpose: str, before: Callable[[], None], on_state: Callable[[bool], None]
@@ -120,14 +120,13 @@ class NatsMonitor:
 
     def start(self, client: NatsClient, store: JetStreamStore | None) -> None:
         """Start monitoring the servers that `client` knows, and the buckets if there is a store."""
-        self._tasks.append(asyncio.create_task(self._watch_servers(client), name="NATS servers"))
+        self._tasks.every(ROUND_SECONDS, lambda: self._check_servers(client), name="NATS servers")
         if store is not None:
-            watch = self._watch_buckets(client, store)
-            self._tasks.append(asyncio.create_task(watch, name="NATS buckets"))
+            self._tasks.supervise(lambda: self._watch_buckets(client, store), name="NATS buckets")
 
     async def stop(self) -> None:
         """Stop monitoring. The connections from `connection` stay open."""
-        await cancel_and_wait(*self._tasks)
+        await self._tasks.stop()
         await asyncio.gather(*(probe.client.stop() for probe in self._probes.values()))
 
     def degraded(self) -> bool:
@@ -168,14 +167,6 @@ class NatsMonitor:
                 yield finding
 
     # ---- servers ----
-
-    async def _watch_servers(self, client: NatsClient) -> None:
-        await repeat(
-            lambda: self._check_servers(client),
-            ROUND_SECONDS,
-            _log,
-            "the NATS servers could not be checked",
-        )
 
     async def _check_servers(self, client: NatsClient) -> None:
         self._round += 1

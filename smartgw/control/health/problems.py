@@ -1,5 +1,7 @@
 """The problem types of the core, which belong to no feature."""
 
+from collections.abc import Iterable
+
 from smartgw.state.problems import (
     BUCKET_LOST,
     CHANGE_NOT_APPLIED,
@@ -11,6 +13,7 @@ from smartgw.state.problems import (
     STATE_STALE,
 )
 from smartgw.telemetry.problem import (
+    Finding,
     ProblemKey,
     ProblemType,
     Severity,
@@ -18,11 +21,17 @@ from smartgw.telemetry.problem import (
     SubjectKind,
     TenantText,
 )
+from smartgw_hosts.tasks import JobErrors
 
 
 def outage_key(cluster: str) -> ProblemKey:
     """Return the problem of an unreachable cluster, under which features show its effects."""
     return "cluster_unreachable", Subject(SubjectKind.CLUSTER, cluster)
+
+
+def job_findings(jobs: Iterable[JobErrors]) -> list[Finding]:
+    """Return the findings for a process's failing background jobs."""
+    return [Finding(JOB_FAILING, {"job": errors.job, "kind": errors.kind}) for errors in jobs]
 
 
 GATEWAY_OVERLOADED = ProblemType(
@@ -90,6 +99,14 @@ LIMIT_REACHED = ProblemType(
     message="{gateway} has reached a limit: {limits}.",
     effect="Requests are delayed or get 503.",
     next="{next}",
+)
+JOB_FAILING = ProblemType(
+    id="job_failing",
+    severity=Severity.WARNING,
+    message='On {gateway}, the background job "{job}" keeps failing with {kind}.',
+    effect="The gateway keeps retrying it, but that job's work is delayed or not done.",
+    next="This is a bug. Report it with the traceback from {output}.",
+    next_supervised="This is a bug. Report it with the traceback from that machine's {logs}.",
 )
 LOGS_DROPPED = ProblemType(
     id="logs_dropped",
@@ -186,6 +203,7 @@ CORE_PROBLEMS = (
     GATEWAY_OVERLOADED,
     GATEWAY_NOT_REPORTING,
     ISSUER_DOWN,
+    JOB_FAILING,
     REDIS_DOWN,
     LIMIT_REACHED,
     LOGS_DROPPED,

@@ -25,7 +25,7 @@ from smartgw.control.health.heartbeat import (
     verify_message,
 )
 from smartgw_hosts.protocol.identity import SIGNATURE_BYTES, Identity, PublicKey
-from smartgw_hosts.tasks import cancel_and_wait, spawn, wait_at_most
+from smartgw_hosts.tasks import Tasks, wait_at_most
 
 CONTEXT: Final = b"smartgw/query/v1"
 MAX_RUNNING: Final = 32
@@ -101,7 +101,7 @@ class GatewayQueries:
         self._publish = publish
         self._keys_of = keys_of
         self._pending: dict[bytes, _PendingQuery] = {}
-        self._running: set[asyncio.Task[None]] = set()
+        self._tasks = Tasks()
 
     def start(self, handler: Callable[[GatewayQuery], Awaitable[QueryAnswer]]) -> None:
         """Start answering queries with `handler`."""
@@ -110,7 +110,7 @@ class GatewayQueries:
     async def stop(self) -> None:
         """Stop answering queries."""
         self._handler = None
-        await cancel_and_wait(*self._running)
+        await self._tasks.stop()
 
     async def send(
         self, query: GatewayQuery, expected: Collection[str], seconds: float
@@ -166,17 +166,13 @@ class GatewayQueries:
 
     def _start(self, query_id: bytes, query: GatewayQuery) -> None:
         addressed = query.bucket == self._bucket and query.to in ("", self._name)
-        if addressed and len(self._running) < MAX_RUNNING:
-            spawn(self._running, self._answer(query_id, query), name="gateway query")
+        if addressed and self._tasks.running("gateway query") < MAX_RUNNING:
+            self._tasks.once(self._answer(query_id, query), name="gateway query")
 
     async def _answer(self, query_id: bytes, query: GatewayQuery) -> None:
         if self._handler is None:
             return
-        try:
-            answer = await self._handler(query)
-        except Exception:
-            _log.exception("failed to handle the query %r from another gateway", query.operation)
-            return
+        answer = await self._handler(query)
         self._send(
             _ANSWER + query_id + (_compress(answer) or _compress(QueryAnswer(status=TOO_LARGE)))
         )

@@ -37,7 +37,7 @@ from smartgw.telemetry.problem import Finding, Severity
 from smartgw_hosts.keyfile import KeyFileError
 from smartgw_hosts.protocol.identity import Identity
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
-from smartgw_hosts.tasks import BackgroundService, wait_at_most
+from smartgw_hosts.tasks import Tasks, wait_at_most
 
 _FILE_FORMAT: Final = SignedFormat(
     b"smartgw-tracked-changes", b"smartgw/tracked-changes/v1", 1, 512 << 20
@@ -190,10 +190,10 @@ class ApplierHost(Protocol):
         """Wait until the latest state is applied in all processes and on disk. Raises OSError."""
 
 
-class ChangeApplier(BackgroundService):
+class ChangeApplier:
     """Applies changes to the shared state, holding back any that this gateway rejects.
 
-    Call `start`, then `apply` for each new state, and finally `stop`. `on_change` receives each
+    Call `start`, `apply` for each state, and finally `release_files`. `on_change` receives each
     state to activate, and `audit` writes a line to the audit log.
 
     Attributes:
@@ -229,9 +229,9 @@ class ChangeApplier(BackgroundService):
         self._retried_at = time.monotonic()
         self._applying_since: float | None = None
 
-    def start(self, restored: tuple[ConfigState, StateDiff] | None) -> None:
+    def start(self, tasks: Tasks, restored: tuple[ConfigState, StateDiff] | None) -> None:
         """Resume where the previous process left off. `restored` is from `SyncedState.load`."""
-        self._task = asyncio.create_task(self._run(), name="acceptance")
+        tasks.when(self._due, self._report_changes, name="change reports")
         settings, refusals = self._gateway.settings, self._refusals
         # Ignore errors: the state snapshot is in the same directory and already reports them.
         with contextlib.suppress(OSError, KeyFileError):
@@ -260,11 +260,6 @@ class ChangeApplier(BackgroundService):
         for file in files or ():
             self._writer.submit(file.close)
         self._writer.wait()
-
-    async def stop(self) -> None:
-        """Shut down gracefully."""
-        await super().stop()
-        self.release_files()
 
     # ---- state changes ----
 
@@ -404,22 +399,17 @@ class ChangeApplier(BackgroundService):
 
     # ---- the report ----
 
-    async def _run(self) -> None:
+    async def _report_changes(self) -> None:
+        await pacing.after_start()  # the first report computes a checksum of every record
+        self._due.clear()
+        if self._unapplied is not None:
+            return
+        self._publish_report(await self._build_report())
+        self._expedited.clear()
+        self.expedite(self._awaited)
         min_pause, max_pause = REPORT_PAUSE_SECONDS
-        while True:
-            await self._due.wait()
-            await pacing.after_start()  # the first report computes a checksum of every record
-            self._due.clear()
-            if self._unapplied is not None:
-                continue
-            try:
-                self._publish_report(await self._build_report())
-            except Exception:  # an internal error must not stop reporting permanently
-                _log.exception("failed to report the outcome of a change")
-            self._expedited.clear()
-            self.expedite(self._awaited)
-            pause = min(max_pause, min_pause + len(self.active_state.records) / _RECORDS_PER_SECOND)
-            await wait_at_most(self._expedited, pause)
+        pause = min(max_pause, min_pause + len(self.active_state.records) / _RECORDS_PER_SECOND)
+        await wait_at_most(self._expedited, pause)
 
     async def _build_report(self) -> StateReport:
         """Return the report for the current state, once it is applied and on disk."""

@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from functools import partial
 from typing import Any, cast
 
-from smartgw.control.health.problems import PROCESS_FAILING
+from smartgw.control.health.problems import PROCESS_FAILING, job_findings
 from smartgw.control.workers.slot import Feed, LazyTable, PoolState, Retained, WorkerSlot
 from smartgw.proxy.explain import ExplainRequest
 from smartgw.proxy.worker.data_plane import LocalDataPlane, ProcessConfig
@@ -36,6 +36,7 @@ from smartgw.telemetry.traffic_counts import TrafficCounts
 from smartgw.transport.downstream.fullness import Fullness
 from smartgw.transport.listeners import ListeningSocket
 from smartgw.transport.upstream.dialer import ChallengeFields
+from smartgw_hosts.tasks import Tasks
 
 START_SECONDS = 60.0
 SCRAPE_SECONDS = 0.5
@@ -226,14 +227,14 @@ class WorkerPool(DataPlane):
         super().__init__(settings, listeners=(), process=process, api=api, challenge=challenge)
         self._state = PoolState(settings, api, process, listeners, as_json, self.handlers)
         self.slots = [WorkerSlot(n + 1, self._state) for n in range(settings.processes.workers)]
-        self._ticks: asyncio.Task[None] | None = None
+        self._tasks = Tasks()
         self._is_completion_applied: Callable[[], bool] = lambda: True
         self.handlers.subscribe(HOST_RESULT, partial(self.broadcast, HOST_RESULT))
 
     async def start(self) -> None:
         for slot in self.slots:
             slot.start()
-        self._ticks = asyncio.create_task(self._tick(), name="workers")
+        self._tasks.supervise(self._tick, name="worker watchdog")
         await self.wait_started()
 
     async def wait_started(self) -> None:
@@ -245,8 +246,7 @@ class WorkerPool(DataPlane):
             raise OSError(0, f"the workers did not start within {START_SECONDS:g} s") from None
 
     async def stop(self) -> None:
-        if self._ticks is not None:
-            self._ticks.cancel()
+        await self._tasks.stop()
         await asyncio.gather(*(slot.stop(STOP_SECONDS) for slot in self.slots))
 
     def reload(self, settings: Settings, api: str | None) -> None:
@@ -394,6 +394,8 @@ class WorkerPool(DataPlane):
             }
             severity = None if serving else Severity.CRITICAL
             yield Finding(PROCESS_FAILING, facts, severity=severity)
+        for slot in self.slots:
+            yield from job_findings(slot.report.failing_jobs)
 
     def full_processes(self) -> dict[int, Fullness]:
         return {slot.number: slot.report.fullness for slot in self.slots if slot.report.fullness}

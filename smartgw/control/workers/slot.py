@@ -44,7 +44,7 @@ from smartgw.settings.gateway import Settings
 from smartgw.telemetry.counters import Counters, add, export_counters
 from smartgw.telemetry.traffic_counts import TrafficCounts
 from smartgw.transport.listeners import ListeningSocket
-from smartgw_hosts.tasks import spawn
+from smartgw_hosts.tasks import Tasks, first_of
 
 
 class Retained(NamedTuple):
@@ -269,7 +269,7 @@ class WorkerSlot:
         self._watchdog = Watchdog()
         self._next_report: asyncio.Future[None] | None = None
         self._supervisor: asyncio.Task[None] | None = None
-        self._response_tasks: set[asyncio.Task[None]] = set()
+        self._tasks = Tasks()
         self._stopping = False
 
     @property
@@ -290,7 +290,7 @@ class WorkerSlot:
     def start(self) -> None:
         """Start supervising a worker. Does nothing if already started."""
         if self._supervisor is None or self._supervisor.done():
-            self._supervisor = asyncio.create_task(self._supervise(), name=f"worker {self.number}")
+            self._supervisor = self._tasks.supervise(self._supervise, name="worker restarts")
 
     async def stop(self, timeout: float) -> None:
         """Stop the worker. Kill it after `timeout` seconds."""
@@ -417,17 +417,9 @@ class WorkerSlot:
             channel.send(DrainStep.RETIRE)
         if self._stopping or pool.stopped:  # changed while the process was spawning
             channel.send(Signal.STOP)
-        feed_task = asyncio.create_task(self.feed.run(lambda: pool.accepting))
-        exit_task = asyncio.create_task(self._process.wait())
-        try:
-            await asyncio.wait((feed_task, exit_task), return_when=asyncio.FIRST_COMPLETED)
-        finally:
-            for task in (feed_task, exit_task):
-                task.cancel()
-            error, _ = await asyncio.gather(feed_task, exit_task, return_exceptions=True)
         # An OSError only means that the worker is exiting.
-        if isinstance(error, Exception) and not isinstance(error, OSError):
-            raise error
+        with contextlib.suppress(OSError):
+            await first_of(self.feed.run(lambda: pool.accepting), self._process.wait())
 
     def _receive(self, message: Message) -> None:
         self._watchdog.reset()
@@ -439,7 +431,7 @@ class WorkerSlot:
             case Publication(name, value):
                 self._pool.handlers.dispatch(name, value)
             case CallRequest():
-                spawn(self._response_tasks, self._respond(message, self.replica_id))
+                self._tasks.once(self._respond(message, self.replica_id), name="worker request")
             case WorkerReport(traffic=traffic):
                 self._pool.traffic.add(traffic)
                 self._pool.traffic.recent_requests.add(traffic.recent_requests)

@@ -25,7 +25,7 @@ from smartgw.state.keyvalue import KeyValue, NatsRequester, ResponseLost
 from smartgw.state.watcher import BucketFollower, WatchInterrupted, bucket_lost
 from smartgw.telemetry.problem import Finding
 from smartgw_hosts.nats_client.client import NatsClient, NatsUnavailable
-from smartgw_hosts.tasks import cancel_and_wait
+from smartgw_hosts.tasks import Tasks
 from smartgw_hosts.ticks import next_tick
 
 WRITE_TIMEOUT: Final = 5.0
@@ -71,7 +71,8 @@ class RecordBucket:
         # A read is stored in one transaction, so a file with any record has had all of them.
         self._usable_from: float | None = 0.0 if identity or len(records) else None
         self._caught_up = self._announced = False
-        self._tasks: list[asyncio.Task[None]] = []
+        self._tasks = Tasks()
+        self._is_started = False
         self._full_sync: FullSync | None = None
         self._during_commit: list[KeyValueEntry] | None = None
         """The writes that arrive while the file is busy with the commit of a full read."""
@@ -94,17 +95,16 @@ class RecordBucket:
         """Start watching the bucket in the background."""
         self._announce_urgent()
         self._follower.start()
-        self._tasks = [
-            asyncio.create_task(self._announce_cached(), name="kept certificates"),
-            asyncio.create_task(self._flush_periodically(), name="keeping certificates"),
-        ]
+        self._is_started = True
+        self._tasks.supervise(self._announce_cached, name="cached certificates")
+        self._tasks.supervise(self._flush_periodically, name="certificate file")
 
     async def stop(self) -> None:
         """Stop watching the bucket, leaving the NATS connection open. Safe to call twice."""
         await self._follower.stop()
-        if self._tasks:
-            await cancel_and_wait(*self._tasks)
-            self._tasks = []
+        if self._is_started:
+            self._is_started = False
+            await self._tasks.stop()
             await self._flush()
 
     def on_bus(self, connected: bool) -> None:
@@ -152,7 +152,7 @@ class RecordBucket:
         bucket = self._follower.bucket
         if self.fault or bucket is None:
             raise StateUnavailable(self.fault or "the certificate bucket is not being watched yet")
-        if not self._tasks:
+        if not self._is_started:
             # A replaced process encrypts with the key that it started with, and a rotation may drop
             # that key as soon as the next process has converted the records that it knows.
             raise StateUnavailable("this gateway process is shutting down")

@@ -170,7 +170,6 @@ class CertificateService:
         """Start ordering certificates in the background."""
         self.scheduler.start()
         self._propagation.start()
-        self._windows.start()
         self._bucket.start()
         await self._nats.start()
 
@@ -206,8 +205,7 @@ class CertificateService:
     async def hand_over(self) -> None:
         """Stop ordering and flush pending changes, so that the next generation can take over."""
         await self.scheduler.stop()
-        await self._propagation.stop()
-        await self._windows.stop()
+        await self._propagation.tasks.close()
         await self._bucket.stop()
 
     async def stop(self) -> None:

@@ -1,6 +1,5 @@
 """Connects the credentials feature to the gateway."""
 
-import asyncio
 import time
 from collections.abc import Iterable, Sequence
 from typing import Final
@@ -39,7 +38,6 @@ from smartgw.proxy.worker.topics import API_KEY_USED, API_KEYS, API_TOKEN_DIGEST
 from smartgw.routing.access_config import BudgetGroup
 from smartgw.state.config_state import ConfigState, StateChange, StateDiff
 from smartgw.telemetry.problem import Finding
-from smartgw_hosts.tasks import cancel_and_wait
 
 _EXPIRY_SCAN_SECONDS: Final = 600.0
 _USE_CHECK_SECONDS: Final = 60.0
@@ -88,11 +86,9 @@ class CredentialsFeature(Feature):
         """The digests that the data planes have, by record key."""
         self._end_app_sessions = end_app_sessions
         self._sign_outs = PendingSignOuts(context, end_link_session)
-        self._sign_out_retry: asyncio.Task[None] | None = None
         self._expiring: dict[str, ApiToken] = {}
         """The service tokens that were about to expire when they were last read, by key."""
         self._tokens_read_at = 0.0
-        self._use_check: asyncio.Task[bool] | None = None
         self._next_use_check = 0.0
 
     def routes(self) -> Iterable[BoundOperation]:
@@ -115,12 +111,9 @@ class CredentialsFeature(Feature):
             lambda session: self._sign_outs.has_ended(session.id)
         )
 
-    async def stop(self) -> None:
-        await cancel_and_wait(self._use_check, self._sign_out_retry)
-
     async def check(self, now: float) -> Sequence[Finding]:
-        if self._sign_outs and (self._sign_out_retry is None or self._sign_out_retry.done()):
-            self._sign_out_retry = asyncio.create_task(self._sign_outs.retry(), name="sign-outs")
+        if self._sign_outs and not self.tasks.running("sign-outs"):
+            self.tasks.once(self._sign_outs.retry(), name="sign-outs")
         uses = self.context.credential_use
         wall_time = time.time()
         if abs(wall_time - self._tokens_read_at) >= _EXPIRY_SCAN_SECONDS:
@@ -131,8 +124,7 @@ class CredentialsFeature(Feature):
         store = self.context.store
         if tokens and store is not None and store.live and now >= self._next_use_check:
             self._next_use_check = now + _USE_CHECK_SECONDS
-            refresh = uses.refresh([token.id for token in tokens])
-            self._use_check = asyncio.create_task(refresh, name="token uses")
+            self.tasks.once(uses.refresh([token.id for token in tokens]), name="token uses")
         return expiry.findings(tokens, uses.last_used, wall_time)
 
     def apply(self, state: ConfigState, changed: StateDiff) -> None:

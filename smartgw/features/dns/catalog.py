@@ -22,7 +22,7 @@ from smartgw_dns.zones.edits import Change, apply, build
 from smartgw_dns.zones.zone import Zone, text_of
 from smartgw_dns.zones.zone_storage import difference
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
-from smartgw_hosts.tasks import cancel_and_wait
+from smartgw_hosts.tasks import Tasks
 
 SLICE_SECONDS: Final = 0.001
 """Seconds to build zones before yielding to the event loop."""
@@ -104,22 +104,22 @@ class Zones:
         self._state = ConfigState()
         self._due: dict[bytes, None] = {}
         self._built: dict[bytes, Version | None] = {}
-        self._large_builds: dict[bytes, asyncio.Task[None]] = {}
+        self._large_builds: set[bytes] = set()
         self._rebuild: set[bytes] = set()
         self._unknown: set[bytes] = set()
         self._settled = 0
         self._wake = asyncio.Event()
         self._progress = asyncio.Event()
-        self._task: asyncio.Task[None] | None = None
+        self._tasks = Tasks()
         self._log = RateLimitedLogger(60.0, _log)
 
     def start(self) -> None:
         """Start building zones."""
-        self._task = asyncio.create_task(self._run(), name="zones")
+        self._tasks.when(self._wake, self._build_all, name="zone builds")
 
     async def stop(self) -> None:
         """Stop building zones."""
-        await cancel_and_wait(*self._large_builds.values(), self._task)
+        await self._tasks.stop()
 
     def apply(self, state: ConfigState, origins: Iterable[bytes]) -> None:
         """Queue changed zones for rebuilding from the given shared state."""
@@ -159,21 +159,6 @@ class Zones:
 
     # ---- building ----
 
-    async def _run(self) -> None:
-        while True:
-            await self._wake.wait()
-            self._wake.clear()
-            try:
-                await self._build_all()
-            except Exception as error:  # one failure must not block later changes
-                self._log(
-                    logging.ERROR,
-                    "internal",
-                    "zones: building failed with an unexpected error",
-                    error=error,
-                )
-                self._publish()
-
     async def _build_all(self) -> None:
         last_publish = last_log = slice_start = time.monotonic()
         while self._due:
@@ -185,8 +170,8 @@ class Zones:
             try:
                 built = self._build(origin)
                 if isinstance(built, _LargeBuild):
-                    building = self._build_large(origin, built)
-                    self._large_builds[origin] = asyncio.create_task(building, name="large zone")
+                    self._large_builds.add(origin)
+                    self._tasks.once(self._build_large(origin, built), name="large zone build")
                 else:
                     self._built[origin] = built
                     self.errors.pop(origin, None)
@@ -213,7 +198,7 @@ class Zones:
         except Exception as error:
             self._record_failure(origin, error)
         finally:
-            del self._large_builds[origin]
+            self._large_builds.remove(origin)
             if origin in self._rebuild:
                 # The zone changed during the build. A failed build is retried only after a change.
                 self._rebuild.remove(origin)

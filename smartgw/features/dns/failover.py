@@ -33,7 +33,7 @@ from smartgw_dns.zones.declarations import Addresses, declarations
 from smartgw_dns.zones.records import PREFER_OWNER
 from smartgw_dns.zones.zone import Entry, RRset, text_of
 from smartgw_hosts.protocol.challenge import Proof
-from smartgw_hosts.tasks import BackgroundService, cancel_and_wait, spawn
+from smartgw_hosts.tasks import Tasks
 
 WITHDRAW_SECONDS: Final = 4.0
 """Time allowed for every name server to withdraw a draining gateway."""
@@ -46,7 +46,7 @@ _POOL: Final = TypeAdapter(tuple[Member, ...])
 _log = logging.getLogger(__name__)
 
 
-class DnsFailover(BackgroundService):
+class DnsFailover:
     """Reports this gateway's public addresses, and keeps its name server's answers up to date."""
 
     def __init__(self, context: Context, nameserver: Nameserver) -> None:
@@ -63,7 +63,7 @@ class DnsFailover(BackgroundService):
         )
         self._tracker = PoolTracker()
         self._pool: tuple[Member, ...] = ()
-        self._probes: set[asyncio.Task[None]] = set()
+        self._tasks = Tasks()
         self._running = False
         self._reported_status = ""
         self._discovery_ends: float | None = None
@@ -89,7 +89,7 @@ class DnsFailover(BackgroundService):
     async def stop(self) -> None:
         """Stop updating the answers. Safe to call more than once."""
         self._running = False
-        await cancel_and_wait(self._task, *self._probes)
+        await self._tasks.stop()
         await self._file.close()
 
     def report(self) -> DnsReport:
@@ -112,9 +112,9 @@ class DnsFailover(BackgroundService):
         if discovered and context.heartbeat.reporting:
             self._file.save(self._pool)
         inputs = (discovered, self._pool, context.state.revision, context.view.clusters)
-        if inputs != self._applied and (self._task is None or self._task.done()):
+        if inputs != self._applied and not self._tasks.running("DNS failover"):
             self._applied = inputs
-            self._task = asyncio.create_task(self._refresh(discovered), name="dns failover")
+            self._tasks.supervise(lambda: self._refresh(discovered), name="DNS failover")
 
     async def wait_for_discovery(self) -> None:
         """Wait until a gateway that has just started knows the other gateways."""
@@ -174,11 +174,11 @@ class DnsFailover(BackgroundService):
             heartbeat.report_soon()  # the echo of this report proves that NATS is not at fault
         for member in self._tracker.due_for_probe(now):
             peer = self._context.data_plane.local.links.get(member.cluster)
-            if peer is None or len(self._probes) >= _MAX_CONCURRENT_PROBES:
+            if peer is None or self._tasks.running("DNS probe") >= _MAX_CONCURRENT_PROBES:
                 continue
             for target in peer.endpoints:
                 if isinstance(target, GatewayEndpoint) and target.gateway.url == member.peer_url:
-                    spawn(self._probes, self._probe(member.name, peer, target), name="dns probe")
+                    self._tasks.once(self._probe(member.name, peer, target), name="DNS probe")
 
     async def _probe(self, name: str, peer: PeerPool, target: GatewayEndpoint) -> None:
         """Open a peer connection, whose handshake only a running gateway can complete."""

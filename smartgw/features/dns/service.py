@@ -34,6 +34,7 @@ from smartgw_dns.zones.declarations import AddressSource, with_addresses
 from smartgw_dns.zones.zone import Zone, text_of
 from smartgw_hosts.protocol import addresses
 from smartgw_hosts.protocol.identity import Identity
+from smartgw_hosts.tasks import Tasks
 lazy from smartgw_dns.authority import NameServerClient
 
 _COOKIE_CONTEXT: Final = b"smartgw/dns-cookies/v1"
@@ -93,6 +94,7 @@ class Nameserver:
             self._server = Server(
                 self.responder, pairs, connections=min(MAX_TCP_CONNECTIONS, spare_descriptors)
             )
+        self._tasks = Tasks()
         self._serving: asyncio.Task[None] | None = None
         self._released = False
 
@@ -177,7 +179,7 @@ class Nameserver:
         """Answer queries as soon as the zones are loaded, because no addresses are missing."""
         self._may_answer = True
         if self.known and self._serving is None and self._server is not None and not self._released:
-            self._serving = asyncio.create_task(self._serve(self._server), name="dns")
+            self._serving = self._tasks.once(self._serve(self._server), name="DNS server start")
 
     async def _serve(self, server: Server) -> None:
         await server.start()

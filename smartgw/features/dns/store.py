@@ -43,7 +43,7 @@ from smartgw_dns.zones.edits import EditRefused, ZoneRule
 from smartgw_dns.zones.zone import Zone
 from smartgw_dns.zones.zone_storage import Packed, pack, repack
 from smartgw_hosts.backoff import Backoff
-from smartgw_hosts.tasks import cancel_and_wait, spawn
+from smartgw_hosts.tasks import Tasks
 
 MAX_CONCURRENT_WRITES: Final = 16
 """The maximum number of parts written concurrently."""
@@ -71,7 +71,7 @@ class ZoneStore:
         self.zones = zones
         self.state_store = state_store
         self._executor = executor
-        self._cleanup_tasks: set[asyncio.Task[None]] = set()
+        self._tasks = Tasks()
 
     async def put(
         self,
@@ -150,7 +150,7 @@ class ZoneStore:
 
     async def stop(self) -> None:
         """Stop background cleanup. A later full write of a zone deletes its leftover parts."""
-        await cancel_and_wait(*self._cleanup_tasks)
+        await self._tasks.stop()
 
     # ---- steps ----
 
@@ -210,7 +210,7 @@ class ZoneStore:
         ]
 
     def _delete_soon(self, origin: bytes, names: Iterable[str]) -> None:
-        spawn(self._cleanup_tasks, self._delete(origin, set(names)), name="zone parts")
+        self._tasks.once(self._delete(origin, set(names)), name="zone cleanup")
 
     async def _delete(self, origin: bytes, names: set[str]) -> None:
         """Delete parts, retrying while the state store is unavailable."""
@@ -222,7 +222,7 @@ class ZoneStore:
             except StateUnavailable as error:
                 if not backoff.retries:
                     _log.info("zones: cannot delete an unused part yet: %s", error)
-                if len(self._cleanup_tasks) > _MAX_PENDING_CLEANUPS:
+                if self._tasks.running("zone cleanup") > _MAX_PENDING_CLEANUPS:
                     return
                 names.add(name)
                 await asyncio.sleep(backoff.next_delay())

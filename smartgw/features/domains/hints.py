@@ -193,6 +193,8 @@ def hint(
                 why = "the gateway cannot reach the domain's name servers on outbound port 53"
                 return f"{why}, although they answer its resolver", PLATFORM_FAULT
             return "the gateway's own DNS resolver does not answer", PLATFORM_FAULT
+        case ProofFailure.NO_ANSWER if finding == proofs.CHECK_CRASHED:
+            return "the check failed because of an internal error in the gateway", PLATFORM_FAULT
         case ProofFailure.NO_ANSWER if seen == NO_PUBLIC_ADDRESS:
             return (
                 "the domain's name servers have no public address",

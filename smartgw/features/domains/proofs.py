@@ -89,6 +89,7 @@ PORT_BLOCKED: Final = ProofFinding(
     ProofVerdict.UNCLEAR, ProofFailure.GATEWAY_RESOLVER, "outbound port 53 is blocked"
 )
 """The gateway cannot reach name servers that answer its resolver."""
+CHECK_CRASHED: Final = ProofFinding(ProofVerdict.UNCLEAR, ProofFailure.NO_ANSWER, "internal error")
 
 _WRONG_FILE: Final = ProofFinding(
     ProofVerdict.GONE, ProofFailure.HTTP_ANSWER, "200 with different content"

@@ -8,6 +8,7 @@ import heapq
 import logging
 import time
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final
@@ -27,6 +28,7 @@ from smartgw.features.domains import lifecycle
 from smartgw.features.domains.lifecycle import ClaimLifecycle, ClaimState
 from smartgw.features.domains.prober import CheckResult, ProofProber
 from smartgw.features.domains.proofs import (
+    CHECK_CRASHED,
     DomainProof,
     ProofFinding,
     ProofVerdict,
@@ -53,7 +55,7 @@ from smartgw.state.interface import (
 )
 from smartgw_dns.public_suffixes import is_public_suffix
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
-from smartgw_hosts.tasks import cancel_and_wait, wait_at_most
+from smartgw_hosts.tasks import Tasks, wait_at_most
 
 MAX_CONCURRENT_CHECKS: Final = 32
 """The maximum number of concurrent checks."""
@@ -144,9 +146,9 @@ class DomainWatcher:
         self._due: list[tuple[float, str]] = []
         self._slots = FairSlots(MAX_CONCURRENT_CHECKS)
         self._requested = WeakValueDictionary[str, asyncio.Semaphore]()
-        self._running: dict[str, asyncio.Task[None]] = {}
+        self._running: set[str] = set()
         self._wake = asyncio.Event()
-        self._task: asyncio.Task[None] | None = None
+        self._tasks = Tasks()
         self._log_limited = RateLimitedLogger(60.0, _log)
 
     def status(self) -> dict[str, Any]:
@@ -229,7 +231,7 @@ class DomainWatcher:
 
     async def stop(self) -> None:
         """Stop all checks."""
-        await cancel_and_wait(*self._running.values(), self._task)
+        await self._tasks.close()
 
     # ---- tracking claims ----
 
@@ -257,8 +259,8 @@ class DomainWatcher:
                     self._watched[key].record, state
                 ):
                     self._schedule(key, IMMEDIATELY)
-        if (self._watched or self._backlog) and self._task is None:
-            self._task = asyncio.create_task(self._run(), name="domains")
+        if (self._watched or self._backlog) and not self._tasks.running("domain watcher"):
+            self._tasks.supervise(self._run, name="domain watcher")
 
     def _track(self, key: str, state: ConfigState) -> None:
         stored = state.stored(key)
@@ -362,7 +364,8 @@ class DomainWatcher:
             self._wake.clear()
             while self._backlog:
                 for key in self._backlog[-BATCH_SIZE:]:
-                    self._track(key, self._store.state)
+                    with self._tasks.guard("domain watcher"):
+                        self._track(key, self._store.state)
                 del self._backlog[-BATCH_SIZE:]
                 await asyncio.sleep(BATCH_PAUSE_SECONDS)
             now = self._clock()
@@ -392,9 +395,8 @@ class DomainWatcher:
             if watched is None or watched.due > now or key in self._running:
                 self._slots.release(holder)
             else:
-                self._running[key] = asyncio.create_task(
-                    self._run_scheduled(holder, key), name="domain"
-                )
+                self._running.add(key)
+                self._tasks.once(self._run_scheduled(holder, key), name="domain check")
 
     def _slot_holder(self, app_id: str) -> str:
         """Return the holder that a check is charged to: the tenant, or the app if it has none."""
@@ -432,36 +434,24 @@ class DomainWatcher:
         )
 
     async def _run_scheduled(self, holder: str, key: str) -> None:
-        due = None
-        started = self._clock()
-        try:
-            await pacing.turn()
-            watched = self._watched.get(key)
-            started = self._clock()
-            # The claim may have been checked or deleted while it waited for its turn.
-            if watched is not None and watched.due <= started:
-                watched.due = started
-                assigned = self._is_assigned(key, watched.record)
-                due = (
-                    await self.run_check(watched.record, BY_GATEWAY)
-                    if assigned
-                    else self._clock() + lifecycle.DAY
-                )
-        except StateUnavailable:
-            due = self._clock() + RETRY_SECONDS
-        except Exception as error:  # one domain's failure must not stop the other checks
-            self._log_limited(
-                logging.ERROR,
-                "internal",
-                "domains: a check failed with an unexpected error",
-                error=error,
-            )
-            due = self._clock() + RETRY_SECONDS
-        finally:
-            del self._running[key]
-            self._slots.release(holder)
-            self._wake.set()
+        await pacing.turn()
+        due, started = None, self._clock()
+        watched = self._watched.get(key)
+        # The claim may have been checked or deleted while it waited for its turn.
+        if watched is not None and watched.due <= started:
+            watched.due = started
+            due = await self._check_if_assigned(key, watched.record)
+        self._running.remove(key)
+        self._slots.release(holder)
+        self._wake.set()
         self._schedule_next(key, started, due)
+
+    async def _check_if_assigned(self, key: str, claim: DomainClaim) -> float | None:
+        with self._tasks.guard("domain check"), suppress(StateUnavailable):
+            if not self._is_assigned(key, claim):
+                return self._clock() + lifecycle.DAY
+            return await self.run_check(claim, BY_GATEWAY)
+        return self._clock() + RETRY_SECONDS
 
     async def run_check(
         self, claim: DomainClaim, intent: Intent, *, requested: bool = False
@@ -483,7 +473,10 @@ class DomainWatcher:
             check, watched.unstored = watched.unstored, None
         now = self._clock()
         if check is None or requested or not 0 <= now - check.started < KEEP_RESULT_SECONDS:
-            check = _TimedResult(await self._check_claim(claim), started=now)
+            result = CheckResult(claim.proof or DomainProof.TXT, CHECK_CRASHED, zone="")
+            with self._tasks.guard("domain check"):
+                result = await self._check_claim(claim)
+            check = _TimedResult(result, started=now)
             self.verdict_counts[check.result.finding.verdict] += 1
         try:
             return await self._store_result(claim, check, intent, requested=requested)

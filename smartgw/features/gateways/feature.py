@@ -92,7 +92,7 @@ class GatewaysFeature(Feature):
         self._gateways = GatewaysApi(context)
         self._nats_health = NatsHealth()
         self._membership_of = lru_cache(maxsize=1)(membership_of)
-        self._lifecycle = MachineLifecycle(context, tunnels.service.keys)
+        self._lifecycle = MachineLifecycle(context, tunnels.service.keys, self.tasks)
         self._rotations = RotationService(context, tunnels.service.keys, certificates)
         self._key_links: tuple[KeyLink, ...] = ()
 
@@ -115,10 +115,10 @@ class GatewaysFeature(Feature):
         yield from RotationApi(self.context, self._rotations).routes()
 
     async def start(self) -> None:
-        self._rotations.reencryption.start()
+        self._rotations.reencryption.start(self.tasks)
 
     def apply(self, state: ConfigState, changed: StateDiff) -> None:
-        self._rotations.wake()
+        self._rotations.wake(self.tasks)
         links = key_chain_of(state, self.context.settings.cluster).links
         if links != self._key_links:
             self._key_links = links
@@ -127,10 +127,6 @@ class GatewaysFeature(Feature):
             self._wake_supervisor(self._directory)
         # The first decision must precede the first request, whose count would stay in Valkey.
         self._choose_counters(state)
-
-    async def stop(self) -> None:
-        await self._lifecycle.stop()
-        await self._rotations.stop()
 
     def findings(self) -> Iterable[Finding]:
         if why := self._disk_fault():

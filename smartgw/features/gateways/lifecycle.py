@@ -39,7 +39,7 @@ from smartgw.state.interface import BY_GATEWAY, ChangeRefused, Conflict, StateUn
 from smartgw.state.store import JetStreamStore
 from smartgw.telemetry.readiness import Phase
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
-from smartgw_hosts.tasks import BackgroundService
+from smartgw_hosts.tasks import Tasks
 
 Placement = Annotated[
     Literal["pin", "rebalance"] | None,
@@ -67,10 +67,11 @@ def current_membership(state: ConfigState) -> Membership:
     return membership
 
 
-class MachineLifecycle(BackgroundService):
+class MachineLifecycle:
     """Moves machines to their next state once the conditions are met."""
 
-    def __init__(self, context: Context, host_keys: KeyTracker) -> None:
+    def __init__(self, context: Context, host_keys: KeyTracker, tasks: Tasks) -> None:
+        self._tasks = tasks
         self._context = context
         self._host_keys = host_keys
         self._next_host_check = 0.0
@@ -84,12 +85,12 @@ class MachineLifecycle(BackgroundService):
         if store is None or membership is None or own is None:
             return
         self._forget_departed(membership)
-        if self._task is not None and not self._task.done():
+        if self._tasks.running("membership"):
             return
         if own.state == "leaving":
-            self._task = asyncio.create_task(self._drain(membership, own), name="machines")
+            self._tasks.once(self._drain(membership, own), name="membership")
         elif store.live:
-            self._task = asyncio.create_task(self._run(store, membership, own), name="machines")
+            self._tasks.once(self._run(store, membership, own), name="membership")
 
     def _forget_departed(self, membership: Membership) -> None:
         """Stop expecting reports and acknowledgments from machines that are gone."""

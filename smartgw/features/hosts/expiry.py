@@ -21,7 +21,7 @@ from smartgw.features.hosts.records import (
 )
 from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.interface import ChangeRefused, Conflict, Intent, StateStore, StateUnavailable
-from smartgw_hosts.tasks import BackgroundService
+from smartgw_hosts.tasks import Tasks
 
 IDLE_SECONDS: Final = 7 * 86_400.0
 SWEEP_SECONDS: Final = 600.0
@@ -30,7 +30,7 @@ _MAX_PER_SWEEP: Final = 200
 _log = logging.getLogger(__name__)
 
 
-class AppExpiry(BackgroundService):
+class AppExpiry:
     """Tracks for how long unconfigured apps have had no host. Times are monotonic seconds."""
 
     def __init__(
@@ -43,12 +43,12 @@ class AppExpiry(BackgroundService):
         self._idle_since: dict[str, float] = {}
         self._next_sweep = 0.0
 
-    def tick(self, now: float) -> None:
+    def tick(self, tasks: Tasks, now: float) -> None:
         """Start a sweep if one is due."""
         store = self._context.store
-        if store is not None and now >= self._next_sweep and (not self._task or self._task.done()):
+        if store is not None and now >= self._next_sweep and not tasks.running("app expiry"):
             self._next_sweep = now + SWEEP_SECONDS
-            self._task = asyncio.create_task(self._sweep(store, now), name="expire apps")
+            tasks.once(self._sweep(store, now), name="app expiry")
 
     async def _sweep(self, store: StateStore, now: float) -> None:
         deletions = self._deletions

@@ -1,6 +1,5 @@
 """Connects the hosts feature to the gateway."""
 
-import asyncio
 import math
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -59,7 +58,6 @@ from smartgw.telemetry.problem import Finding
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.messages import RejectionReason
 from smartgw_hosts.protocol.placement import MAX_NOTICE_HEADER_BYTES
-from smartgw_hosts.tasks import cancel_and_wait
 from smartgw_hosts.tunnel.inventory import HOST_ID_PATTERN
 from smartgw_hosts.version import own_release
 
@@ -117,7 +115,9 @@ class HostsFeature(Feature):
         self.known = KnownHosts(self.state, self.dialed, self._update, self._route)
         self.trust = EnrollmentRegistry(settings.cluster)
         self._pins = PinApi(context, self.known, self.dialed, self.trust)
-        self.registrar = Registrar(context, self._pins, self.known, self.dialed, self.trust)
+        self.registrar = Registrar(
+            context, self._pins, self.known, self.dialed, self.trust, self.tasks
+        )
         self.known.with_served_apps = self.registrar.for_display
         self._applied: ConfigState | None = None
         self.known.unsettled = self.registrar.unsettled
@@ -129,7 +129,6 @@ class HostsFeature(Feature):
         self._awaiting_notice: set[str] = set()
         self._cluster_keys: tuple[PublicKey, ...] = ()
         self._refusing: set[str] = set()
-        self._confirmation: asyncio.Task[None] | None = None
         self._created_at = time.monotonic()
         self._confirmed_at: float | None = None
 
@@ -235,12 +234,9 @@ class HostsFeature(Feature):
         await self.state.stop()
 
     async def stop(self) -> None:
-        await cancel_and_wait(self._confirmation)
         if self.known.discovery is not None:
             await self.known.discovery.stop()
         await self.state.stop()
-        await self.registrar.stop()
-        await self._expiry.stop()
 
     def _may_stop(self, app_id: str) -> bool:
         """Return whether an app is temporary, suspended or retired."""
@@ -263,15 +259,15 @@ class HostsFeature(Feature):
         assert discovery is not None, "not loaded"
         self.registrar.tick(now)
         await self.siblings.tick()
-        self._expiry.tick(now)
+        self._expiry.tick(self.tasks, now)
         keys = context.view.own_keys
         if keys != self._cluster_keys and self._cluster_keys:
             # Hosts without a join token learn about a key rotation only from challenges.
             self._awaiting_notice.update(host.host_id for host in self.state.pool.records())
         self._cluster_keys = keys
         self._send_notices()
-        if self._refusing and (self._confirmation is None or self._confirmation.done()):
-            self._confirmation = asyncio.create_task(self._correct_guards(), name="write guards")
+        if self._refusing and not self.tasks.running("write guards"):
+            self.tasks.once(self._correct_guards(), name="write guards")
         await slices.run(self.monitor.forget_apps(context.apps.expects_hosts))
         faults = list(self.registrar.findings())
         faults += self.monitor.faults(

@@ -83,7 +83,7 @@ from smartgw.state.interface import (
 )
 from smartgw.state.service import reserved_names
 from smartgw.telemetry.problem import Finding, Subject, SubjectKind
-from smartgw_hosts.tasks import BackgroundService
+from smartgw_hosts.tasks import Tasks
 from smartgw_hosts.tunnel.inventory import BACKEND_PREFIX, split_host_id
 
 MAX_APPS_PER_GRANTOR: Final = 10_000
@@ -324,7 +324,7 @@ def _serving_fields(host: HostRecord) -> tuple[object, ...]:
     return host.apps, host.granted, host.policy
 
 
-class Registrar(BackgroundService):
+class Registrar:
     """Registers the apps that hosts announce, and knows why the others are not served.
 
     To evaluate a host is to find the apps that it announces but does not serve. Each of those is
@@ -349,6 +349,7 @@ class Registrar(BackgroundService):
         known: KnownHosts,
         dialed: TunneledHosts,
         trust: EnrollmentRegistry,
+        tasks: Tasks,
     ) -> None:
         self._context = context
         self._pins = pins
@@ -360,7 +361,7 @@ class Registrar(BackgroundService):
         self._failures: dict[str, _FailedWrite] = {}
         self._reassigned: set[str] = set()
         self._needs_round = False
-        self._is_stopped = False
+        self._tasks = tasks
         self._reserved = Reserved()
         self._may_register = False
 
@@ -369,11 +370,6 @@ class Registrar(BackgroundService):
         self._reserved = reserved_names(self._context.settings)
         self._may_register = may_register_apps(self._context.settings)
         self.on_apps(reassigned=frozenset())  # the new settings may allow refused apps
-
-    async def stop(self) -> None:
-        """Cancel the writes in progress."""
-        self._is_stopped = True
-        await super().stop()
 
     def invited_apps(self, state: ConfigState, change: StateChange, intent: Intent) -> StateChange:
         """Return the app records to store along with a change that creates join tokens.
@@ -589,27 +585,22 @@ class Registrar(BackgroundService):
     def _wake(self) -> None:
         """Request another round of `_run`, and start its task if necessary."""
         self._needs_round = True
-        is_running = self._task is not None and not self._task.done()
-        if not is_running and not self._is_stopped:
-            self._task = asyncio.create_task(self._run(), name="register apps")
+        if not self._tasks.running("app registration"):
+            self._tasks.supervise(self._run, name="app registration")
 
     async def _run(self) -> None:
         """Run rounds until none is requested."""
+        self._needs_round = True  # also after an error
         while self._needs_round:
             self._needs_round = False
-            try:
-                if self._unserved:
-                    # Reevaluating makes a host appear healthy once its apps are stored, so first
-                    # let every worker load the apps that the last round wrote.
-                    with suppress(TimeoutError):
-                        async with asyncio.timeout(ROUTING_TIMEOUT):
-                            await self._context.data_plane.wait_applied()
-                await self._reevaluate()
-                await self._write()
-            except Exception:  # an internal error must not leave apps unregistered for good
-                _log.exception("failed to register apps; retrying shortly")
-                self._needs_round = True
-                await asyncio.sleep(_RETRY_SECONDS)
+            if self._unserved:
+                # Reevaluating makes a host appear healthy once its apps are stored, so first let
+                # every worker load the apps that the last round wrote.
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(ROUTING_TIMEOUT):
+                        await self._context.data_plane.wait_applied()
+            await self._reevaluate()
+            await self._write()
 
     async def _write(self) -> None:
         """Make one round's changes to the shared state: pending apps first, then markers."""

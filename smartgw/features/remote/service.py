@@ -39,7 +39,7 @@ from smartgw.state.view import OnChange
 from smartgw.telemetry.problem import Finding
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
-from smartgw_hosts.tasks import cancel_and_wait, wait_at_most
+from smartgw_hosts.tasks import Tasks, wait_at_most
 
 _MAX_DELTAS: Final = 500
 """Maximum number of cached deltas, each of which must be verified at startup."""
@@ -219,12 +219,9 @@ class BundleFollower:
                 )
                 self._failed(f"the bundle from {self._client.url} was rejected, {error}")
                 self._on_refusal()
-            except Exception as error:  # an internal error must not stop polling
-                pause = _MAX_RETRY_SECONDS
-                self._log(
-                    logging.ERROR, "internal", "state: failed to process a bundle", error=error
-                )
+            except Exception:
                 self._failed("internal error")
+                raise
             await asyncio.sleep(pause)
 
     def _poll_query(self) -> dict[str, str | int]:
@@ -319,7 +316,8 @@ class RemoteState(SyncedState):
         self._has_loaded = False
         self._report: GatewayReport | None = None
         self._report_due = asyncio.Event()
-        self._tasks: list[asyncio.Task[None]] = []
+        self._jobs = Tasks()
+        self._reporting: asyncio.Task[None] | None = None
 
     async def load(self) -> tuple[ConfigState, StateDiff] | None:
         state = await self._follower.restore()
@@ -327,19 +325,14 @@ class RemoteState(SyncedState):
 
     async def start(self) -> None:
         await super().start()
-        self._tasks = [
-            asyncio.create_task(self._follower.run(), name="bundles"),
-            asyncio.create_task(self._send_reports(), name="reports"),
-        ]
+        self._jobs.supervise(self._follower.run, name="bundle polls")
+        self._reporting = self._jobs.supervise(self._send_reports, name="reports to the source")
 
     async def stop(self) -> None:
-        tasks, self._tasks = self._tasks, []
-        if tasks and self._leaving:
+        if self._reporting is not None and self._leaving:
             # Let the report task send it, so that an earlier report cannot overtake the final one.
-            await asyncio.wait(
-                tasks, timeout=_FINAL_REPORT_TIMEOUT, return_when=asyncio.FIRST_COMPLETED
-            )
-        await cancel_and_wait(*tasks)
+            await asyncio.wait([self._reporting], timeout=_FINAL_REPORT_TIMEOUT)
+        await self._jobs.stop()
         await super().stop()
         await self._client.close()
 

@@ -1,6 +1,5 @@
 """Names the hosts and upstream URLs that any worker of any gateway avoids, and warns about them."""
 
-import asyncio
 import logging
 import time
 from collections import Counter
@@ -26,8 +25,7 @@ from smartgw.telemetry.problem import (
     SubjectKind,
     TenantText,
 )
-from smartgw_hosts.tasks import BackgroundService
-from smartgw_hosts.ticks import repeat
+from smartgw_hosts.tasks import Tasks
 
 HOST_AVOIDED: Final = ProblemType(
     id="host_avoided",
@@ -100,7 +98,7 @@ class AvoidanceHistory:
                 )
 
 
-class AvoidedHosts(BackgroundService):
+class AvoidedHosts:
     """The avoided hosts of all gateways.
 
     Attributes:
@@ -118,12 +116,9 @@ class AvoidedHosts(BackgroundService):
         self._reported: tuple[ReportedAvoidance, ...] = ()
         context.heartbeat.reporters.append(lambda: {"avoided": self._reported})
 
-    def start(self) -> None:
+    def start(self, tasks: Tasks) -> None:
         """Start following the workers and the other gateways."""
-        self._task = asyncio.create_task(
-            repeat(self._refresh, _REFRESH_SECONDS, _log, "failed to list the avoided hosts"),
-            name="avoided hosts",
-        )
+        tasks.every(_REFRESH_SECONDS, self._refresh, name="avoided hosts")
 
     def metric(self) -> Family:
         """Return the metric that counts this gateway's avoided hosts."""

@@ -64,11 +64,10 @@ class StatusFeature(Feature, Statuses):
 
     async def start(self) -> None:
         self.apps.start()
-        self._avoided.start()
+        self._avoided.start(self.tasks)
 
     async def stop(self) -> None:
         await self.apps.stop()
-        await self._avoided.stop()
         self.hostnames.stop()
 
     async def check(self, now: float) -> Sequence[Finding]:

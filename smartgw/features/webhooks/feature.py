@@ -1,6 +1,5 @@
 """Connects the webhooks feature to the gateway."""
 
-import asyncio
 import time
 from collections.abc import Iterable, Sequence
 
@@ -15,7 +14,6 @@ from smartgw.features.webhooks.service import Dispatcher
 from smartgw.features.webhooks.sources import DomainEvents, ProblemEvents
 from smartgw.state.config_state import ConfigState, StateDiff
 from smartgw.telemetry.problem import Finding
-from smartgw_hosts.tasks import cancel_and_wait
 
 
 class WebhooksFeature(Feature):
@@ -35,8 +33,6 @@ class WebhooksFeature(Feature):
         self._domains = DomainEvents(context)
         self._sources = (*other_sources, self._domains.source, ProblemEvents(context).source)
         self._dispatcher: Dispatcher | None = None
-        self._task: asyncio.Task[None] | None = None
-        self._is_stopped = False
 
     def routes(self) -> Iterable[BoundOperation]:
         return WebhooksApi(self.context, self._sources).routes()
@@ -46,7 +42,7 @@ class WebhooksFeature(Feature):
 
     async def check(self, now: float) -> Sequence[Finding]:
         store = self.context.store
-        if self._is_stopped or store is None or not store.state.listed(WEBHOOKS.prefix):
+        if store is None or not store.state.listed(WEBHOOKS.prefix):
             return ()
         if self._dispatcher is None:
             # A gateway that is still starting would report that working domains are down.
@@ -54,10 +50,6 @@ class WebhooksFeature(Feature):
                 return ()
             self.context.extensions.statuses.subscribe(self._domains.on_transition)
             self._dispatcher = Dispatcher(self.context, store, self._sources)
-        if self._task is None or self._task.done():
-            self._task = asyncio.create_task(self._dispatcher.run(), name="webhooks")
+        if not self.tasks.running("webhooks"):
+            self.tasks.supervise(self._dispatcher.run, name="webhooks")
         return list(self._dispatcher.findings(time.time()))
-
-    async def stop(self) -> None:
-        self._is_stopped = True
-        await cancel_and_wait(self._task)

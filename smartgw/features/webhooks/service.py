@@ -23,7 +23,7 @@ from smartgw.state.lease import LEASE_TTL_SECONDS, LeaderLease
 from smartgw.state.store import JetStreamStore
 from smartgw.telemetry.problem import Finding, Severity, Subject
 from smartgw_hosts.nats_client.client import NatsUnavailable
-from smartgw_hosts.tasks import cancel_and_wait
+from smartgw_hosts.tasks import Tasks
 
 _TICK_SECONDS: Final = 1.0
 _PAUSE_FACTOR: Final = 20.0
@@ -71,7 +71,9 @@ class Dispatcher:
             store.requests, config.bucket, config.replicas, context.heartbeat.name, key="webhooks"
         )
         self._sender = Sender(context)
-        self._tasks: dict[str, asyncio.Task[None]] = {}
+        self._leading = Tasks()
+        self._deliveries = Tasks()
+        self._served: set[str] = set()
         self._outboxes: dict[Webhook, Outbox] = {}
         self._snapshots: dict[str | None, _Snapshot] = {}
         self._versions: dict[EventSource, tuple[object, set[str | None]]] = {}
@@ -89,14 +91,12 @@ class Dispatcher:
     async def _retry(self, name: str, job: Callable[[], Awaitable[None]]) -> None:
         try:
             while True:
-                try:
-                    return await job()
-                except (NatsUnavailable, JetStreamError, StateUnavailable) as error:
-                    message = str(error)
-                except Exception:  # a bug must not silently end all deliveries
-                    message = "internal error; see the log"
-                    if name not in self._errors:
-                        _log.exception("the webhook job %s failed", name)
+                message = "internal error; see the log"
+                with self._leading.guard("webhooks"):
+                    try:
+                        return await job()
+                    except (NatsUnavailable, JetStreamError, StateUnavailable) as error:
+                        message = str(error)
                 since, _ = self._errors.get(name, (time.time(), ""))
                 self._errors[name] = since, message
                 await asyncio.sleep(_TICK_SECONDS)
@@ -106,13 +106,13 @@ class Dispatcher:
     async def _compete(self) -> None:
         while self._store.state.listed(WEBHOOKS.prefix):
             if await self._claim():
-                leading = asyncio.create_task(self._retry("leader", self._lead))
+                leading = self._leading.once(self._retry("leader", self._lead), name="webhooks")
                 try:
                     # After any gap in the lease, another gateway may have changed the queues.
                     while not leading.done() and self._lease.held and await self._renew():
                         await asyncio.wait([leading], timeout=_TICK_SECONDS)
                 finally:
-                    await cancel_and_wait(leading)
+                    await self._leading.stop()
                     # Errors end with their jobs, which would hide a leader that keeps restarting.
                     self._errors.setdefault("resume", (time.time(), "delivery was interrupted"))
                     self._led_until = time.monotonic()
@@ -144,7 +144,7 @@ class Dispatcher:
             # These include the queues of webhooks that were deleted while there was no leader.
             for key in await self._bucket.keys(f"*.{SUMMARY}") or ():
                 self._start(key.partition(".")[0])
-            while self._tasks or self._store.state.listed(WEBHOOKS.prefix):
+            while self._served or self._store.state.listed(WEBHOOKS.prefix):
                 webhooks = list(self._store.state.listed_records(WEBHOOKS.prefix, Webhook))
                 started = time.thread_time()
                 self._snapshots = await self._observe(webhooks)
@@ -159,7 +159,7 @@ class Dispatcher:
         finally:
             self._snapshots = {}
             self._versions = {}
-            await cancel_and_wait(*self._tasks.values())
+            await self._deliveries.stop()
 
     async def _observe(self, webhooks: list[Webhook]) -> dict[str | None, _Snapshot]:
         snapshots: dict[str | None, _Snapshot] = defaultdict(dict)
@@ -190,10 +190,11 @@ class Dispatcher:
         return snapshots
 
     def _start(self, webhook_id: str) -> None:
-        if webhook_id not in self._tasks:
-            task = asyncio.create_task(self._retry(webhook_id, partial(self._serve, webhook_id)))
-            task.add_done_callback(lambda _: self._tasks.pop(webhook_id))
-            self._tasks[webhook_id] = task
+        if webhook_id not in self._served:
+            self._served.add(webhook_id)
+            serving = self._retry(webhook_id, partial(self._serve, webhook_id))
+            task = self._deliveries.once(serving, name="webhook delivery")
+            task.add_done_callback(lambda _: self._served.remove(webhook_id))
 
     async def _serve(self, webhook_id: str) -> None:
         """Run a webhook's outbox until the webhook is deleted, and then delete its queue."""

@@ -46,7 +46,7 @@ from smartgw.machine.supervisor.systemd import start_command
 from smartgw.machine.supervisor.valkey.step import ValkeyStep
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.system import on_shutdown_signal
-from smartgw_hosts.tasks import cancel_and_wait
+from smartgw_hosts.tasks import Tasks, cancel_and_wait, failing_jobs
 from smartgw_hosts.ticks import next_tick
 from smartgw_hosts.version import own_release
 
@@ -128,7 +128,8 @@ class Supervisor:
         self._failures: Counter[str] = Counter()
         self._errors: dict[str, str] = {}
         self._log_limited = RateLimitedLogger(60.0, _log)
-        self._tasks: dict[str, asyncio.Task[None]] = {}
+        self._tasks = Tasks()
+        self._compiling: asyncio.Task[None] | None = None
         self._round = asyncio.Lock()
         self._pace = Pace(directory)
         self._stopping = asyncio.Event()
@@ -158,9 +159,9 @@ class Supervisor:
             self._services.adopt(self._inherited["services"])
         Process.reap()
         _log.info("supervising %s; logs are in %s", self._sync.machine_id, self._directory.logs)
-        self._spawn("rounds", self._repeat_rounds)
-        self._spawn("status", self._repeat_housekeeping)
-        self._spawn("probes", self._repeat_probes)
+        self._tasks.supervise(self._repeat_rounds, name="rounds")
+        self._tasks.every(ROUND_SECONDS, self._keep_house, name="housekeeping")
+        self._tasks.supervise(self._repeat_probes, name="probes")
         if self._inherited is not None:
             notify.report_ready()
         elif notify.is_expected():
@@ -178,14 +179,14 @@ class Supervisor:
 
     async def _shut_down(self) -> None:
         _log.info("shutting down: waiting for in-flight requests to finish")
-        await cancel_and_wait(*self._tasks.values())
+        await self._tasks.stop()
         self._sync.live = False
         with suppress(OSError):
             self._publish_status()
         # The gateway needs NATS, Valkey and the steps' listeners until it has drained.
         self._spawn("removal", self._end_drain_if_removed)
         await self._services.gateway.stop(self._stop_signal)
-        await cancel_and_wait(self._tasks["removal"])
+        await self._tasks.stop()
         await self._close_steps()
         await self._services.stop_servers()
         os.close(self._lock)
@@ -212,7 +213,8 @@ class Supervisor:
     async def _repeat_rounds(self) -> None:
         # This precedes the start of NATS, because former members could form their own quorum.
         await self._check_peers()
-        self._spawn("peers", self._repeat_peer_checks)
+        if not self._tasks.running("peers"):
+            self._tasks.supervise(self._repeat_peer_checks, name="peers")
         started_at = time.monotonic()
         while not self._directory.left.exists():
             async with self._round:
@@ -256,9 +258,9 @@ class Supervisor:
             self._sync.live = False
             self._upgraded = (self._inherited["upgrade"], "")
             self._inherited = None
-        if self._sync.live and "compile" not in self._tasks:
-            self._spawn("compile", self._compile)
-        with suppress(OSError):  # `_repeat_housekeeping` reports it
+        if self._sync.live and self._compiling is None:
+            self._compiling = self._spawn("compile", self._compile)
+        with suppress(OSError):  # `_keep_house` reports it
             self._publish_status()
 
     def _local_machine(self) -> LocalMachine:
@@ -321,29 +323,28 @@ class Supervisor:
                 self.stop(number)  # even if the disk is full
                 mark_departure(self._directory, reason)
 
-    async def _repeat_housekeeping(self) -> None:
-        while True:
-            async with self._attempt("logs"):
-                for log in filter(os.path.exists, self._services.logs()):
-                    rotate_log(log)
-            async with self._attempt("status"):
-                if (
-                    not self._addresses.check(time.monotonic())
-                    or self._services.gateway.displaced
-                    or self._is_busy("upgrade")
-                ):
-                    self._pace.keep_awake()
-                if self._pace.is_awake() or self._round.locked():
-                    self._publish_status()
-                    self._start_handovers()
-            await next_tick(ROUND_SECONDS)
+    async def _keep_house(self) -> None:
+        async with self._attempt("logs"):
+            for log in filter(os.path.exists, self._services.logs()):
+                rotate_log(log)
+        async with self._attempt("status"):
+            if (
+                not self._addresses.check(time.monotonic())
+                or self._services.gateway.displaced
+                or self._tasks.running("upgrade")
+                or failing_jobs()
+            ):
+                self._pace.keep_awake()
+            if self._pace.is_awake() or self._round.locked():
+                self._publish_status()
+                self._start_handovers()
 
     def _start_handovers(self) -> None:
-        if not self._is_busy("upgrade"):
+        if not self._tasks.running("upgrade"):
             request = upgrade.UpgradeRequest.receive(self._directory)
             if request is not None:
                 self._spawn("upgrade", lambda: self._upgrade(request))
-        if self._services.gateway.displaced and not self._is_busy("reclaim"):
+        if self._services.gateway.displaced and not self._tasks.running("reclaim"):
             self._spawn("reclaim", self._reclaim)
 
     async def _repeat_probes(self) -> None:
@@ -364,19 +365,20 @@ class Supervisor:
                 self.stop()
                 return
             await asyncio.sleep(_STARTUP_ROUND_SECONDS)
-        with suppress(OSError):  # `_repeat_housekeeping` reports it
+        with suppress(OSError):  # `_keep_house` reports it
             self._publish_status()
         notify.report_ready()
 
     def _publish_status(self) -> None:
         api = self._services.gateway.endpoint()
+        crashes = {errors.job: f"internal error ({errors.kind})" for errors in failing_jobs()}
         status = SupervisorStatus(
             pid=os.getpid(),
             python=sys.executable,
             version=self._version,
             api="" if api is None else api.address,
             ready=api is not None and self._sync.live,
-            errors=self._errors | self._services.errors(),
+            errors=crashes | self._errors | self._services.errors(),
             address_change=self._addresses.describe_change(),
             upgrade=self._upgraded[0],
             upgrade_error=self._upgraded[1],
@@ -399,7 +401,11 @@ class Supervisor:
         with native.announce_build(self._directory):
             command = smartgw_command(sys.executable, "compile")
             compiled = await native.compile_data_path(self._directory, command)
-            if compiled and not self._is_busy("upgrade") and await self._services.replace_gateway():
+            if (
+                compiled
+                and not self._tasks.running("upgrade")
+                and await self._services.replace_gateway()
+            ):
                 _log.info("the gateway now runs the compiled data path")
 
     async def _upgrade(self, request: upgrade.UpgradeRequest) -> None:
@@ -407,7 +413,7 @@ class Supervisor:
         try:
             await upgrade.upgrade_gateway(self._directory, self._services.gateway, request.python)
             async with self._round:
-                await cancel_and_wait(self._tasks.get("compile"))
+                await cancel_and_wait(self._compiling)
                 # A round that applies a new address restarts the gateway with our own version.
                 if request.python not in (self._services.gateway.export()["command"] or ()):
                     raise upgrade.UpgradeFailed(
@@ -423,12 +429,13 @@ class Supervisor:
             _log.error("the upgrade failed: %s", error)
             self._upgraded = (request.id, str(error))
 
-    def _spawn(self, name: str, work: Callable[[], Coroutine[None, None, None]]) -> None:
+    def _spawn(
+        self, name: str, work: Callable[[], Coroutine[None, None, None]]
+    ) -> asyncio.Task[None]:
+        """Attempt `work` once, in the background."""
+
         async def run() -> None:
             async with self._attempt(name, timeout=None):
                 await work()
 
-        self._tasks[name] = asyncio.create_task(run(), name=name)
-
-    def _is_busy(self, name: str) -> bool:
-        return name in self._tasks and not self._tasks[name].done()
+        return self._tasks.once(run(), name=name)

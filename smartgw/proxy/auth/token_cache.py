@@ -29,7 +29,7 @@ from smartgw.routing.access_config import AppAccessConfig
 from smartgw.routing.consumer import CallerRefusal, ValidCredential
 from smartgw.transport.exchange import Exchange
 from smartgw.transport.exchange_handler import ExchangeHandler, FilterAction
-from smartgw_hosts.tasks import cancel_and_wait, spawn
+from smartgw_hosts.tasks import Tasks
 
 if TYPE_CHECKING:
     from smartgw.settings.sections.auth import IssuerConfig
@@ -83,7 +83,7 @@ class AppTokens:
         self._issuers: dict[str, _CachedIssuer] = {}
         self._trusted: dict[str, Issuer] = {}
         self._skew = 0.0
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = Tasks()
 
     def configure(self, issuers: Sequence[IssuerConfig], skew: float) -> None:
         """Apply settings. Unchanged issuers keep their keys."""
@@ -99,7 +99,7 @@ class AppTokens:
 
     async def stop(self) -> None:
         """Cancel all pending key fetches."""
-        await cancel_and_wait(*self._tasks)
+        await self._tasks.stop()
 
     def identify(
         self,
@@ -223,7 +223,7 @@ class AppTokens:
         if issuer.fetching:
             return
         issuer.fetching = True
-        spawn(self._tasks, self._query(issuer), name="fetch issuer keys")
+        self._tasks.once(self._query(issuer), name="issuer key fetch")
 
     async def _query(self, issuer: _CachedIssuer) -> None:
         """Fetch the issuer's keys once, and resume the requests that the result resolves."""

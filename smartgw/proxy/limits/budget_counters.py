@@ -99,7 +99,7 @@ class BudgetCounters(SharedCounters):
         charge = _Charge(checks, callback, context, tenant, deadline)
         if not self._enqueue((checks, self._on_charged, charge, charge.deadline, tenant)):
             return False
-        if self._connection_task is None:
+        if not self._is_started:
             self.start()
         self._waiting.append(charge)
         if self._expiry is None:

@@ -28,7 +28,7 @@ from smartgw.proxy.limits.redis_connection import (
 from smartgw.proxy.limits.redis_discovery import RedisTarget
 from smartgw.proxy.limits.window import CHECK_FAILED
 from smartgw.telemetry.counters import Counters, StoreFault
-from smartgw_hosts.tasks import wait_at_most
+from smartgw_hosts.tasks import Tasks, wait_at_most
 
 SCRIPT: Final = (Path(__file__).with_name("window.lua")).read_text()
 SHA: Final = hashlib.sha1(SCRIPT.encode(), usedforsecurity=False).hexdigest()
@@ -111,17 +111,17 @@ class SharedCounters:
         self._flush_scheduled = False
         self._offset: int | None = None
         self._lost = asyncio.Event()
-        self._connection_task: asyncio.Task[None] | None = None
+        self._tasks = Tasks()
+        self._is_started = False
 
     def start(self) -> None:
         """Connect to Redis in the background, reconnecting as needed."""
-        self._connection_task = asyncio.create_task(self._maintain_connection(), name="store")
+        self._is_started = True
+        self._tasks.supervise(self._maintain_connection, name="Redis connection")
 
     async def stop(self) -> None:
         """Disconnect. Calls in progress are abandoned."""
-        if self._connection_task is not None:
-            self._connection_task.cancel()
-            await asyncio.wait([self._connection_task])
+        await self._tasks.stop()
         if self._connection is not None:
             self._connection.close()
 

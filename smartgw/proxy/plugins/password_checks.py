@@ -21,7 +21,7 @@ from smartgw.proxy.plugins.plugin import ResultCallback
 from smartgw.proxy.plugins.scrypt import verify_password
 from smartgw.transport.exchange import Exchange
 from smartgw.transport.upstream.fair_queue import FairQueue
-from smartgw_hosts.tasks import cancel_and_wait, spawn
+from smartgw_hosts.tasks import Tasks
 lazy from smartgw.proxy.limits.shared_counters import SharedCounters
 
 _MAX_ADDRESSES: Final = 512
@@ -71,7 +71,7 @@ class PasswordChecks:
         self._admitted: TenantCache[str, bool] = TenantCache()
         self._pending: dict[TenantClient, dict[bytes, _PasswordCheck]] = {}
         self._share = FairShare()
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = Tasks()
         self._turns: FairQueue[_Turn] = FairQueue()
         self._thread = ThreadPoolExecutor(1, "passwords", _lower_priority)
 
@@ -107,7 +107,7 @@ class PasswordChecks:
 
     async def stop(self) -> None:
         """Abandon the unfinished checks, and stop the thread after its current hash."""
-        await cancel_and_wait(*self._tasks)
+        await self._tasks.stop()
         self._thread.shutdown(wait=False, cancel_futures=True)
 
     def _submit(
@@ -126,7 +126,7 @@ class PasswordChecks:
                 return Busy()
             checks = self._pending[address] = {}
             self._share.add(address.tenant, app_id)
-            spawn(self._tasks, self._check_in_order(address, app_id))
+            self._tasks.once(self._check_in_order(address, app_id), name="password check")
         check = checks.get(key)
         if check is None:
             if len(checks) >= _MAX_CHECKS_PER_ADDRESS:

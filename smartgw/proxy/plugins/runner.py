@@ -1,6 +1,5 @@
 """Runs a request's plugins and performs the I/O that they request."""
 
-import asyncio
 import logging
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -30,7 +29,7 @@ from smartgw.transport.exchange_handler import ExchangeHandler, FilterAction
 from smartgw_hosts.http.heads import MARK, ResponseHead
 from smartgw_hosts.http.syntax import HeadLimits
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
-from smartgw_hosts.tasks import cancel_and_wait, spawn
+from smartgw_hosts.tasks import Tasks
 
 if TYPE_CHECKING:
     from smartgw.proxy.limits.shared_counters import SharedCounters
@@ -75,7 +74,7 @@ class PluginRunner:
         self._passwords: PasswordChecks | None = None
         self._logins: LoginServices | None = None
         self._files: PythonFiles | None = None
-        self._decisions: set[asyncio.Task[None]] = set()
+        self._tasks = Tasks()
 
     @property
     def passwords(self) -> PasswordChecks:
@@ -95,7 +94,7 @@ class PluginRunner:
     async def stop(self) -> None:
         """Cancel all pending plugin operations."""
         self._limits.stop()
-        await cancel_and_wait(*self._decisions)
+        await self._tasks.stop()
         if self._passwords is not None:
             await self._passwords.stop()
         if self._files is not None:
@@ -174,7 +173,7 @@ class PluginRunner:
                 self._files = PythonFiles(self._settings)
             return self._files.call(exchange, operation, callback)
         if isinstance(operation, Decide):
-            spawn(self._decisions, self._decide(exchange, operation, callback))
+            self._tasks.once(self._decide(exchange, operation, callback), name="plugin decision")
             return None
         assert isinstance(operation, AuthRequest)
         if self._logins is None:

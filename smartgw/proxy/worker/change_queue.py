@@ -23,7 +23,7 @@ from smartgw.routing.app_config import AppConfig, AppState
 from smartgw.routing.rules.protection import Protection, protection_of
 from smartgw.routing.rules.table import RouteTable
 from smartgw.routing.table import AppUpdate, DomainUpdate, PlatformUpdate, RoutingTable, domain_of
-from smartgw_hosts.tasks import spawn
+from smartgw_hosts.tasks import Tasks
 
 Update = AppUpdate | DomainUpdate | PlatformUpdate
 
@@ -136,7 +136,7 @@ class ChangeQueue:
         self._waiting = _DisjointBatches()
         self._running = _DisjointBatches()
         self._unfinished: set[_Batch] = set()
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = Tasks()
         # The lock and the executor are both FIFO, so running batches are served round-robin.
         self._lock = asyncio.Lock()
         self._executor = BackgroundExecutor()
@@ -195,12 +195,12 @@ class ChangeQueue:
                 _SUSPENSION_DELAY_SECONDS, self._force_suspensions
             )
 
-    def stop(self) -> None:
+    async def stop(self) -> None:
         """Abandon all changes that are not published."""
         self._waiting = _DisjointBatches()
-        for work in (*self._tasks, self._suspension_timer):
-            if work is not None:
-                work.cancel()
+        if self._suspension_timer is not None:
+            self._suspension_timer.cancel()
+        await self._tasks.stop()
 
     # ---- ordering ----
 
@@ -251,7 +251,7 @@ class ChangeQueue:
         if not self._running.overlapping(batch):
             self._waiting.remove(batch)
             self._running.add(batch, batch.keys)
-            spawn(self._tasks, self._run(batch), name="apply change")
+            self._tasks.once(self._run(batch), name="routing changes")
 
     # ---- applying ----
 

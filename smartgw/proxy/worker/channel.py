@@ -35,6 +35,7 @@ from smartgw.telemetry.counters import Histogram
 from smartgw.telemetry.traffic_counts import HostCounts, TrafficCounts
 from smartgw.transport.downstream.fullness import Fullness
 from smartgw_hosts.protocol import messages as host_messages
+from smartgw_hosts.tasks import JobErrors
 
 
 class Configure(NamedTuple):
@@ -101,6 +102,7 @@ class WorkerReport(NamedTuple):
     memory: int = 0
     cpu: float = 0.0
     fullness: Fullness | None = None
+    failing_jobs: tuple[JobErrors, ...] = ()
 
 
 Message = (

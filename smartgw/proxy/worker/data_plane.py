@@ -371,14 +371,14 @@ class LocalDataPlane:
 
     async def stop(self) -> None:
         """Abort everything that is still in progress."""
-        self.routes.stop()
+        await self.routes.stop()
         self.listeners.server.close()
         if self._tracer is not None:
             await self._tracer.stop()
         for extension in self.extensions:
             await extension.stop()
         self.links.close()
-        await self._resolver.stop()
+        await self._resolver.tasks.close()
         self.routes.urls.close()
         await self.pools.close()
         self._deadlines.stop()

@@ -11,7 +11,7 @@ from enum import StrEnum
 
 from smartgw.settings.sections.processes import ProcessesConfig
 from smartgw.telemetry.readiness import Phase
-from smartgw_hosts.tasks import BackgroundService
+from smartgw_hosts.tasks import Tasks
 
 CLOSE_GRACE_SECONDS = 2.0
 """Time reserved for closing idle connections and WebSockets, capped at a fifth of the drain
@@ -178,7 +178,7 @@ class Drain:
 TICK_SECONDS = 0.1
 
 
-class DrainController(BackgroundService):
+class DrainController:
     """Runs a drain.
 
     `run_step` executes a step, and `connections` returns the number of open client connections.
@@ -200,6 +200,7 @@ class DrainController(BackgroundService):
         must_keep_accepting: Callable[[], bool],
         has_substitute: Callable[[], bool],
     ) -> None:
+        self.tasks = Tasks()
         self._drain = Drain(config)
         self._run_step = run_step
         self._connections = connections
@@ -243,8 +244,8 @@ class DrainController(BackgroundService):
             has_substitute=self._has_substitute(),
         )
         await self._run_steps(steps)
-        if self._task is None or self._task.done():
-            self._task = asyncio.create_task(self._tick(), name="drain")
+        if not self.tasks.running("drain"):
+            self.tasks.supervise(self._tick, name="drain")
 
     async def undo(self) -> bool:
         """End the drain and serve again. Return False if it is final."""

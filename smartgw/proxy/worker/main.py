@@ -11,6 +11,7 @@ import resource
 import signal
 import socket
 from collections.abc import Sequence
+from functools import partial
 
 from smartgw.base.os import memory
 from smartgw.proxy.worker.channel import (
@@ -32,7 +33,7 @@ from smartgw.settings.gateway import Settings
 from smartgw.telemetry.counters import export_counters
 from smartgw.telemetry.readiness import FILL_SECONDS
 from smartgw.transport.listeners import ListeningSocket, address_of
-from smartgw_hosts.ticks import until_tick
+from smartgw_hosts.tasks import Tasks, failing_jobs
 
 REPORT_INTERVAL_SECONDS = 1.0
 PAUSE_SECONDS = 0.001
@@ -58,8 +59,8 @@ class Worker:
         self._plane: LocalDataPlane | None = None
         # Bounded by a single read, because the channel is paused while messages are queued.
         self._messages: asyncio.Queue[Message] = asyncio.Queue()
-        self._timer: asyncio.TimerHandle | None = None
         self._reported_filling = False
+        self._tasks = Tasks()
         self._accept_task: asyncio.Task[None] | None = None
         self._deferred: dict[str, object] = {}
         self._deferred_ack: Ack | None = None
@@ -82,9 +83,7 @@ class Worker:
                 if self._messages.empty():
                     self._channel.set_reading_paused(False)
         finally:
-            for work in (self._timer, self._accept_task, self._deferred_task):
-                if work is not None:
-                    work.cancel()
+            await self._tasks.stop()
             if self._plane is not None:
                 await self._plane.stop()
                 self._report(self._plane)  # includes the requests aborted by the shutdown
@@ -133,7 +132,7 @@ class Worker:
                 ):  # the deferred topics are part of the first state
                     await self._deferred_task
                 if message is Signal.ACCEPT:
-                    self._accept_task = asyncio.create_task(self._accept(plane), name="accept")
+                    self._accept_task = self._tasks.once(self._accept(plane), name="accept")
                 else:
                     self._channel.send(Signal.STARTED)
             case Signal.REPORT:
@@ -151,11 +150,13 @@ class Worker:
             settings, self._listeners, message.process, control=self._channel, api=message.api
         )
         self._plane.start()
-        self._report_periodically(self._plane)
+        self._tasks.every(
+            REPORT_INTERVAL_SECONDS, partial(self._report, self._plane), name="reports"
+        )
 
     def _start_deferred(self, plane: LocalDataPlane) -> None:
         if self._deferred_task is None:
-            self._deferred_task = asyncio.create_task(self._run_deferred(plane), name="deferred")
+            self._deferred_task = self._tasks.once(self._run_deferred(plane), name="deferred")
 
     async def _run_deferred(self, plane: LocalDataPlane) -> None:
         """Handle messages that must wait for rules to compile, without blocking later ones."""
@@ -189,12 +190,6 @@ class Worker:
         else:
             self._channel.send(Signal.STARTED)
 
-    def _report_periodically(self, plane: LocalDataPlane) -> None:
-        self._report(plane)
-        loop = asyncio.get_running_loop()
-        delay = until_tick(REPORT_INTERVAL_SECONDS, loop.time())
-        self._timer = loop.call_later(delay, self._report_periodically, plane)
-
     def _report(self, plane: LocalDataPlane) -> None:
         usage = resource.getrusage(resource.RUSAGE_SELF)
         self._reported_filling = plane.routes.table.filling
@@ -208,5 +203,6 @@ class Worker:
             memory=memory.resident(),
             cpu=usage.ru_utime + usage.ru_stime,
             fullness=plane.listeners.server.overload.fullness(),
+            failing_jobs=tuple(failing_jobs()),
         )
         self._channel.send(report)

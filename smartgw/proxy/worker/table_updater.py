@@ -175,9 +175,9 @@ class TableUpdater:
         """Apply changed base domains and hostnames."""
         self._publish(self.table.rename(settings.base_domains, settings.hostnames))
 
-    def stop(self) -> None:
+    async def stop(self) -> None:
         """Abandon all changes that are not active yet."""
-        self.changes.stop()
+        await self.changes.stop()
         for timer in (self._register_timer, self._step_timer):
             if timer is not None:
                 timer.cancel()

@@ -38,7 +38,7 @@ from smartgw_hosts.keyfile import KeyFileError
 from smartgw_hosts.protocol.identity import Identity, PublicKey
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.system import sync_path
-from smartgw_hosts.tasks import cancel_and_wait
+from smartgw_hosts.tasks import Tasks
 
 _log = logging.getLogger(__name__)
 
@@ -422,7 +422,7 @@ class SnapshotWriter[T](ABC):
         self._background_write = asyncio.Lock()
         self._stopped = self._closed = False
         self._is_complete: Callable[[], bool] = lambda: False
-        self._task: asyncio.Task[None] | None = None
+        self._tasks = Tasks()
 
     @abstractmethod
     def read(self) -> T | None:
@@ -443,7 +443,7 @@ class SnapshotWriter[T](ABC):
     def start(self, is_complete: Callable[[], bool]) -> None:
         """Start the background writer, which writes only while `is_complete()` is true."""
         self._is_complete = is_complete
-        self._task = asyncio.create_task(self._run(), name=f"keeping {self.folder.name}")
+        self._tasks.supervise(self._run, name="disk cache")
 
     def mark_dirty(self) -> None:
         """Schedule a write because the content has changed."""
@@ -454,10 +454,10 @@ class SnapshotWriter[T](ABC):
         if self._stopped:
             return
         self._stopped = True
-        if self._task is not None:
+        if self._tasks.running("disk cache"):
             # Canceling a write that is still waiting for a thread would lose its changes.
             async with self._background_write:
-                await cancel_and_wait(self._task)
+                await self._tasks.stop()
             if self._dirty and self._is_complete():
                 await self._write()
         await disk.run(self._close)

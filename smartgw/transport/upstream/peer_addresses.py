@@ -14,7 +14,7 @@ from typing import Final
 from smartgw.routing.clusters.view import ClusterView
 from smartgw.transport.upstream.peer_pool import PeerPools
 from smartgw_hosts.resolver import CachingResolver
-from smartgw_hosts.tasks import BackgroundService, wait_at_most
+from smartgw_hosts.tasks import Tasks, wait_at_most
 from smartgw_hosts.ticks import next_tick
 
 PEER_CHECK_INTERVAL: Final = 2.0
@@ -93,7 +93,7 @@ _TIMEOUT = 5.0
 Endpoints = frozenset[tuple[str, int]]
 
 
-class GatewayResolver(BackgroundService):
+class GatewayResolver:
     """Tracks the IP addresses of all gateways. Create it inside the running event loop.
 
     `on_change` is called with all IP addresses and ports whenever they change. `resolver` is shared
@@ -101,6 +101,7 @@ class GatewayResolver(BackgroundService):
     """
 
     def __init__(self, on_change: Callable[[Endpoints], None], resolver: CachingResolver) -> None:
+        self.tasks = Tasks()
         self._on_change = on_change
         self._resolver = resolver
         self._listed: Endpoints = frozenset()
@@ -117,10 +118,8 @@ class GatewayResolver(BackgroundService):
         known = self._names
         self._names = {name: known.get(name, frozenset()) for name in all_addresses - self._listed}
         self._notify()
-        if self._names and self._task is None:
-            self._task = asyncio.create_task(
-                self._resolve_periodically(), name="gateway address resolver"
-            )
+        if self._names and not self.tasks.running("gateway addresses"):
+            self.tasks.supervise(self._resolve_periodically, name="gateway addresses")
         self._changed.set()
 
     def _notify(self) -> None:

@@ -8,6 +8,7 @@ import asyncio
 import random
 from collections import Counter
 from collections.abc import Iterable
+from functools import partial
 from typing import Final, NamedTuple
 
 from smartgw.routing.rules.document import UrlUpstream
@@ -15,6 +16,7 @@ from smartgw.routing.rules.egress import Networks
 from smartgw.routing.snapshot import entries_of
 from smartgw.transport.upstream.pools import Pools
 from smartgw.transport.upstream.url_pool import UrlPool, UrlPools
+from smartgw_hosts.tasks import Tasks
 
 MAX_RUNNING: Final = 128
 MAX_RUNNING_PER_TENANT: Final = 16
@@ -63,6 +65,7 @@ class UrlChecks:
         # round-robin.
         self._start_lock = asyncio.Lock()
         self._next_start = 0.0
+        self._tasks = Tasks()
 
     def watch(
         self, watcher: str, tenant: str, upstreams: Iterable[tuple[UrlUpstream, Networks | None]]
@@ -74,7 +77,9 @@ class UrlChecks:
             checks = self._tenants.get(tenant)
             if checks is None:
                 checks = self._tenants[tenant] = _TenantChecks()
-                checks.task = asyncio.create_task(self._cycle(tenant, checks), name="URL checks")
+                checks.task = self._tasks.supervise(
+                    partial(self._cycle, tenant, checks), name="URL checks"
+                )
             for upstream in new:
                 checks.add(upstream)
         if old:

@@ -45,7 +45,7 @@ async def test_a_key_removed_from_a_jwks_url_is_dropped(monkeypatch: pytest.Monk
             endpoint.body = issuer.key_set("k2")
             await until(lambda: set(source.keys.named) == {"k2"})
         finally:
-            await source.stop()
+            await source.tasks.stop()
 
 
 async def test_a_failed_jwks_fetch_is_retried(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -60,7 +60,7 @@ async def test_a_failed_jwks_fetch_is_retried(monkeypatch: pytest.MonkeyPatch) -
             endpoint.status = 200
             await until(lambda: set(source.keys.named) == {"k1"} and not source.error)
         finally:
-            await source.stop()
+            await source.tasks.stop()
 
 
 def test_the_sidecar_times_out_an_incomplete_request() -> None:

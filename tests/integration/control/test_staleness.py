@@ -16,6 +16,7 @@ from smartgw.control.staleness import StalenessWatcher
 from smartgw.proxy.plugins.scrypt import hash_password
 from smartgw.routing.clusters.recent_changes import MissedChanges
 from smartgw.settings.model import settings_model
+from smartgw_hosts.tasks import Tasks
 from tests.support.api import issuer as issuing
 from tests.support.clients.raw_peer import entry, write_list
 from tests.support.gateways.machine_setup import seed_file
@@ -164,8 +165,8 @@ async def test_a_gateway_that_has_missed_changes_is_unready_and_is_named(pair, m
         await until(lambda: core.staleness._saved.value.apps)
         await core.staleness._saved.flush(seconds=None)
         restarted = StalenessWatcher(core)
-        await restarted.start()
-        await restarted.stop()
+        async with Tasks() as tasks:
+            await restarted.start(tasks)
         assert restarted.missing()
 
         await pair.healthy.ok("PUT apps/spare", {"tenant": "acme"})

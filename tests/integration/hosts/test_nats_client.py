@@ -540,7 +540,7 @@ async def test_a_lost_tls_connection_is_no_error(
         async with running_client(url, tls=trusted) as (client, _):
             server.kill()
             await until(lambda: client.counters["dial_failures"] >= 1)
-    assert "unexpected error" not in caplog.text
+    assert "background job" not in caplog.text
 
 
 @pytest.mark.parametrize("step", ["create_connection", "start_tls"])

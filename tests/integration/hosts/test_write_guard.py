@@ -188,7 +188,7 @@ async def test_polling_continues_after_an_internal_error(
         with monkeypatch.context() as broken:
             broken.setattr("smartgw_hosts.ownership.source.parse_response", fail)
             async with running_guard(gateway.url) as guard:
-                await until(lambda: "failed to update the cluster list" in caplog.text)
+                await until(lambda: "'cluster list' failed" in caplog.text)
                 broken.undo()
                 monkeypatch.setattr(write_guard, "MIN_POLL_INTERVAL", 0.01)
                 await until(lambda: rejects_remote_app(guard))

@@ -183,7 +183,7 @@ async def test_an_upgrade_fails_if_a_round_starts_the_previous_version(
     gateway: GatewayService, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A round applies a new address while the upgrade waits to replace the supervisor."""
-    supervisor = Mock(_round=asyncio.Lock(), _tasks={}, _services=Mock(gateway=gateway))
+    supervisor = Mock(_round=asyncio.Lock(), _compiling=None, _services=Mock(gateway=gateway))
     become = Mock()
     monkeypatch.setattr(upgrade, "become", become)
     request = upgrade.UpgradeRequest(id="1", python=f"/.{sys.executable}")

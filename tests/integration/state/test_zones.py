@@ -274,7 +274,7 @@ async def test_unused_parts_are_deleted_when_the_store_recovers(
         await until(lambda: attempted)
         if restored:
             await second_gateway.store.write(version.record)
-    await until(lambda: not first_gateway.writer._cleanup_tasks)
+    await until(lambda: not first_gateway.writer._tasks.running("zone cleanup"))
     assert _parts(first_gateway) == (version.record.parts if restored else set())
 
 
@@ -295,7 +295,7 @@ async def test_parts_of_a_possibly_stored_zone_are_kept(
     with pytest.raises(asyncio.CancelledError):
         await first_gateway.writer.put(None, large_zone())
     await until(lambda: second_gateway.query("h1.z. A").startswith("NOERROR"))
-    assert not first_gateway.writer._cleanup_tasks
+    assert not first_gateway.writer._tasks.running("zone cleanup")
     assert _parts(second_gateway) == second_gateway.version().record.parts
 
 

@@ -153,7 +153,8 @@ class TunneledHost:
 
         async def check() -> bool:
             agent = self._agent
-            return bool(agent._listed_tunnels) and not agent._dials and agent._plan.pause(0) is None
+            is_dialing = agent._tasks.running("tunnel dial")
+            return bool(agent._listed_tunnels) and not is_dialing and agent._plan.pause(0) is None
 
         return asyncio.run_coroutine_threadsafe(check(), self._loop).result(WAIT_TIMEOUT)
 

@@ -137,7 +137,7 @@ class WiredGateway:
         for feature in self._features:
             await feature.load()
             stack.push_async_callback(feature.stop)
-            stack.push_async_callback(feature.tasks.stop)
+            stack.push_async_callback(feature.tasks.close)
         await self.hosts.start()
         plane.set_complete(complete=True)
         await plane.local.listeners.accept()

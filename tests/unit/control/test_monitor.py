@@ -11,6 +11,7 @@ from smartgw.features.certificates.coverage import Coverage
 from smartgw.features.certificates.data.validity import certificate_finding
 from smartgw.features.certificates.feature import CertificatesFeature
 from smartgw.telemetry.runtime import Runtime
+from smartgw_hosts.tasks import Tasks
 from tests.support.api.fakes import SETTINGS
 
 UNREADABLE = Coverage(not_after=2e9, key_error="encrypted with a newer key")
@@ -25,6 +26,7 @@ def process(role: str) -> Services:
     context.data_plane.call_all = AsyncMock(return_value=[])
     context.recovery = AsyncMock()
     context.nats = Mock()
+    context.tasks = Tasks()
     context.staleness = Mock(with_deadline=iter)
     return context
 

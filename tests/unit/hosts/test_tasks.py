@@ -119,6 +119,12 @@ async def test_an_owner_can_be_used_again_after_it_stops(tasks):
     assert work.succeeded.is_set()
 
 
+async def test_a_closed_owner_starts_nothing(tasks):
+    await tasks.close()
+    await asyncio.wait([tasks.once((work := Flaky())(), name="job")])
+    assert not work.succeeded.is_set()
+
+
 async def test_first_of_has_the_outcome_of_the_first_to_finish():
     assert await first_of(asyncio.Event().wait(), asyncio.sleep(0, "first")) == "first"
     with pytest.raises(ValueError, match="first"):

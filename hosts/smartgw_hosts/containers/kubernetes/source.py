@@ -37,7 +37,7 @@ from smartgw_hosts.containers.kubernetes.services import (
 )
 from smartgw_hosts.containers.model import Inventory, LabelProblem
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
-from smartgw_hosts.tasks import wait_at_most
+from smartgw_hosts.tasks import Tasks, wait_at_most
 
 logger = logging.getLogger(__name__)
 
@@ -97,14 +97,18 @@ class KubernetesSource:
     async def run(self, publish: Callable[[Inventory], None]) -> None:
         """Publish this node's inventory whenever it changes, until canceled."""
         logger.info("watching %s for pods on node %s", self._credentials.server, self._node)
-        async with Client(self._credentials) as client, asyncio.TaskGroup() as tasks:
+        async with (
+            Client(self._credentials) as client,
+            Tasks() as jobs,
+            asyncio.TaskGroup() as tasks,  # an error in these would leave the inventory stale
+        ):
             tasks.create_task(self._services.run(client))
             tasks.create_task(self._slices.run(client))
             tasks.create_task(self._names.run(self._objects_changed.set))
             if self._backends is not None:
                 tasks.create_task(self._backends.run(client))
             tasks.create_task(self._publish_changes(publish))
-            tasks.create_task(self._record_events(client))
+            jobs.supervise(lambda: self._record_events(client), name="Kubernetes events")
 
     def rejected(self, problems: Sequence[LabelProblem]) -> None:
         """Report what the agent or the gateways rejected as Events on the Services."""

@@ -43,7 +43,7 @@ from smartgw.routing.clusters.placement import DRAIN_SECONDS
 from smartgw.routing.clusters.view import Mode
 from smartgw.state.kinds import Record
 from smartgw_hosts.protocol.ids import ANY_CLUSTER
-from smartgw_hosts.tasks import cancel_and_wait
+from smartgw_hosts.tasks import Tasks
 
 CONFIRM_SECONDS: Final = 3.0
 """How long one request waits for the gateways to confirm a step."""
@@ -382,16 +382,14 @@ class MovesApi(Endpoints, tag="apps"):
         generation = stored.revision + state.generation_offset
         remote = self._remote_gateways(app)
         deadline = time.monotonic() + timeout
-        # While this task waits, gateways report the generation as soon as they have applied it.
-        expediting = asyncio.create_task(self._context.acks.wait(generation, timeout))
-        try:
+        async with Tasks() as tasks:
+            # While this task waits, gateways report the generation as soon as they have applied it.
+            tasks.once(self._context.acks.wait(generation, timeout), name="move confirmations")
             while True:
                 obstacles = self._obstacles(app, generation, remote)
                 if obstacles.keys() <= set(skipped) or time.monotonic() >= deadline:
                     return obstacles
                 await asyncio.sleep(_POLL_SECONDS)
-        finally:
-            await cancel_and_wait(expediting)
 
     def _remote_gateways(self, app: App) -> dict[str, bool]:
         """Return whether each registered remote gateway serves an app."""

@@ -22,7 +22,7 @@ from smartgw.state.interface import StateUnavailable
 from smartgw.state.placements import PLACED, PLACEMENTS
 from smartgw.transport.upstream.peer_pool import PeerPool
 from smartgw_hosts.ownership.clusters import GatewayAddress
-from smartgw_hosts.tasks import cancel_and_wait
+from smartgw_hosts.tasks import Tasks
 from smartgw_hosts.ticks import next_tick
 
 ROUND_SECONDS: Final = 2.0
@@ -61,23 +61,16 @@ class MoveWatcher:
         self._is_confirmed = False
         """Whether a quorum has confirmed the state since the reports last gave cause for doubt."""
         self._confirmed_at = -math.inf
-        self._tasks: list[asyncio.Task[None]] = []
 
     def hold_writes(self) -> None:
         """Put every owner in doubt. Call it before the gateway accepts connections."""
         self.is_starting = self._has_other_clusters()
         self._publish()
 
-    def start(self) -> None:
+    def start(self, tasks: Tasks) -> None:
         """Start checking in the background."""
-        self._tasks = [
-            asyncio.create_task(self._confirm_repeatedly(), name="confirming owners"),
-            asyncio.create_task(self._query_repeatedly(), name="querying missed moves"),
-        ]
-
-    async def stop(self) -> None:
-        """Stop checking."""
-        await cancel_and_wait(*self._tasks)
+        tasks.supervise(self._confirm_repeatedly, name="owner confirmation")
+        tasks.supervise(self._query_repeatedly, name="missed moves")
 
     def update(self, changed: StateDiff) -> None:
         """Follow a change of the shared state."""
@@ -118,12 +111,9 @@ class MoveWatcher:
 
     async def _confirm_repeatedly(self) -> None:
         while True:
-            try:
-                is_due = self._has_other_clusters() and self._needs_confirmation(time.monotonic())
-                if is_due or not self._published.is_empty:
-                    await self._confirm()
-            except Exception:  # an internal error must not hold writes for good
-                _log.exception("failed to confirm the apps' owners")
+            is_due = self._has_other_clusters() and self._needs_confirmation(time.monotonic())
+            if is_due or not self._published.is_empty:
+                await self._confirm()
             await next_tick(_CHECK_SECONDS if self._published.is_empty else _RETRY_SECONDS)
 
     async def _confirm(self) -> None:

@@ -36,7 +36,7 @@ class MovesFeature(Feature):
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        self._reporter = DrainReporter(context)
+        self._reporter = DrainReporter(context, self.tasks)
         self._watcher = MoveWatcher(context)
         self._first_seen: dict[tuple[str, int], float] = {}
         self._marker: Path | None = None
@@ -58,7 +58,7 @@ class MovesFeature(Feature):
         self._watcher.hold_writes()
 
     def started(self) -> None:
-        self._watcher.start()
+        self._watcher.start(self.tasks)
         # During a handover, the marker belongs to the previous process until `accept_handover`.
         if not predecessor.holds_locks():
             self._mark_running()
@@ -75,8 +75,7 @@ class MovesFeature(Feature):
         self._watcher.update(changed)
 
     async def stop(self) -> None:
-        await self._watcher.stop()
-        await self._reporter.stop()
+        self._reporter.close()
         if self._marker is not None:
             with suppress(OSError):
                 self._marker.unlink()

@@ -16,7 +16,7 @@ from smartgw.features.apps.moves.confirmations import draining_digests, ended_by
 from smartgw.features.apps.queries import MOVING
 from smartgw.proxy.worker.topics import DRAINED_APPS
 from smartgw.routing.clusters.placement import DrainedApp
-from smartgw_hosts.tasks import cancel_and_wait
+from smartgw_hosts.tasks import Tasks
 
 _POLL_SECONDS: Final = 0.05
 CRASH_SECONDS: Final = 10.0
@@ -66,13 +66,13 @@ class DrainReporter:
     If it cannot, its successor waits until it has exited.
     """
 
-    def __init__(self, context: Context) -> None:
+    def __init__(self, context: Context, tasks: Tasks) -> None:
         self._context = context
         self._drained: dict[str, DrainedApp] = {}
         self._predecessors: list[Predecessor] = []
         self._unknown_until = 0.0
         self._own_file: Path | None = None
-        self._task: asyncio.Task[None] | None = None
+        self._tasks = tasks
         context.heartbeat.reporters.append(self._report_fields)
 
     def update(self) -> None:
@@ -83,16 +83,15 @@ class DrainReporter:
         }
         if self._own_file is not None and self._drained != before:
             self._report()  # An app whose deletion marker is gone repeats its epochs.
-        if self._draining() and (self._task is None or self._task.done()):
-            self._task = asyncio.create_task(self._poll(), name="moves")
+        if self._draining() and not self._tasks.running("move drains"):
+            self._tasks.supervise(self._poll, name="move drains")
 
     def record_crash(self) -> None:
         """Delay confirmations, because a process has died with an unknown number of writes."""
         self._unknown_until = time.monotonic() + CRASH_SECONDS
 
-    async def stop(self) -> None:
-        """Stop polling."""
-        await cancel_and_wait(self._task)
+    def close(self) -> None:
+        """Remove the file in which this process reports to the next."""
         if self._own_file is not None:
             self._writer.submit(self._own_file.unlink)
             self._writer.wait()

@@ -41,7 +41,7 @@ from smartgw_certs.schedule import (
     repair_check_delay,
     repair_order_delay,
 )
-from smartgw_hosts.tasks import cancel_and_wait
+from smartgw_hosts.tasks import first_of
 
 _VALIDATION_ERRORS: Final = ("connection", "dns", "unauthorized")
 """The ACME errors that describe only the domain, so that its owner may read them."""
@@ -92,16 +92,11 @@ class Orderer:
             _log.info("certificates: the new certificate for %s is active", site.names[0])
             return None
         _log.info("certificates: ordering a certificate for %s from %s", site.names[0], ca)
-        lease_task = asyncio.create_task(order.keep_alive(), name="certificate lease")
-        signing = self._sign(order, site, ca, account_orders)
-        order_task = asyncio.create_task(signing, name="certificate")
         decision = None
         full_reason = ""
         try:
-            await asyncio.wait((order_task, lease_task), return_when=asyncio.FIRST_COMPLETED)
-            if lease_task.done():
-                lease_task.result()
-            updated = self._issued_record(order.record, ca, *await order_task)
+            signed = await first_of(order.keep_alive(), self._sign(order, site, ca, account_orders))
+            updated = self._issued_record(order.record, ca, *signed)
         except PreflightFailed as rejection:
             # A DNS challenge is published only after the CA has accepted, and counted, an order.
             has_ordered = order.txt_name is not None
@@ -127,8 +122,6 @@ class Orderer:
             _log.exception("certificates: the order for %s failed unexpectedly", site.names[0])
             decision = RetryDecision(NextAction.RETRY_LATER)
             updated = self._failed_record(order, site, INTERNAL_ERROR, decision, account_orders)
-        finally:
-            await cancel_and_wait(lease_task, order_task)
         await self._store(order, updated)
         if updated.reason:
             _log.warning(

@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from dataclasses import replace
-from typing import Final
+from typing import Final, NoReturn
 
 from smartgw.features.certificates.bucket import RecordBucket
 from smartgw.features.certificates.data.records import CertificateRecord, certificate_key
@@ -92,7 +92,7 @@ class OrderLease:
                 self.revision = await self._bucket.write(key, value, self.revision)
             self.record = record
 
-    async def keep_alive(self, interval: float = LEASE_RENEW_SECONDS) -> None:
+    async def keep_alive(self, interval: float = LEASE_RENEW_SECONDS) -> NoReturn:
         """Renew the lease every `interval` seconds until canceled."""
         while True:
             await asyncio.sleep(interval)

@@ -16,7 +16,7 @@ from smartgw.base import rendezvous
 from smartgw.features.certificates.bucket import RecordBucket
 from smartgw.features.certificates.data.records import decode, encode
 from smartgw.state.interface import Conflict, StateUnavailable
-from smartgw_hosts.tasks import cancel_and_wait, spawn, wait_at_most
+from smartgw_hosts.tasks import Tasks, wait_at_most
 
 GATEWAYS: Final = "gateways"
 REPORT_TIMEOUT: Final = 10.0
@@ -73,18 +73,13 @@ class PropagationTracker:
         self._key = _key(report.gateway)
         self._others: dict[str, tuple[float, GatewayReport]] = {}
         self._unresponsive: set[str] = set()
-        self._checks: set[asyncio.Task[None]] = set()
+        self.tasks = Tasks()
         self._wake = asyncio.Event()
         self._report_received = asyncio.Event()
-        self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
         """Start publishing this gateway's report."""
-        self._task = asyncio.create_task(self._run(), name="certificate reports")
-
-    async def stop(self) -> None:
-        """Stop publishing and cancel running checks."""
-        await cancel_and_wait(*self._checks, self._task)
+        self.tasks.supervise(self._run, name="certificate reports")
 
     def changed(self, key: str) -> None:
         """Process a changed gateway report."""
@@ -121,8 +116,9 @@ class PropagationTracker:
             self._report = replace(self._report, seen=dict([*results.items()][-MAX_REMOTE_CHECKS:]))
             self._wake.set()
 
-        if len(self._checks) < MAX_REMOTE_CHECKS and token not in self._report.seen:
-            spawn(self._checks, run_check(), name="certificate preflight")
+        has_room = self.tasks.running("certificate preflight") < MAX_REMOTE_CHECKS
+        if has_room and token not in self._report.seen:
+            self.tasks.once(run_check(), name="certificate preflight")
 
     def hash_fraction(self, key: str) -> float:
         """Return a stable hash of the key and this gateway's name, in the range [0, 1)."""

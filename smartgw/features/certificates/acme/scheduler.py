@@ -54,7 +54,7 @@ from smartgw_certs.account import OrderFailed
 from smartgw_certs.admission import Obstacle
 from smartgw_certs.pending import PendingOrder
 from smartgw_certs.schedule import CLOCK_TOLERANCE, HOUR
-from smartgw_hosts.tasks import BackgroundService, cancel_and_wait, wait_at_most
+from smartgw_hosts.tasks import Tasks, wait_at_most
 
 RENEWAL_POLL_SECONDS: Final = 6 * HOUR
 _REQUEST_GAP_SECONDS: Final = 0.05
@@ -63,7 +63,7 @@ _REQUEST_GAP_SECONDS: Final = 0.05
 _log = logging.getLogger(__name__)
 
 
-class RenewalWindows(BackgroundService):
+class RenewalWindows:
     """Polls the CAs for each certificate's suggested renewal window (RFC 9773)."""
 
     def __init__(
@@ -81,9 +81,9 @@ class RenewalWindows(BackgroundService):
         self._tracked: dict[str, str] = {}
         self._wake = asyncio.Event()
 
-    def start(self) -> None:
+    def start(self, tasks: Tasks) -> None:
         """Start polling."""
-        self._task = asyncio.create_task(self._run(), name="renewal windows")
+        tasks.supervise(lambda: self._run(tasks), name="renewal windows")
 
     def track(self, record: CertificateRecord, *, fresh: bool) -> None:
         """Start polling for a certificate: immediately if it is `fresh`, or else within 6 hours."""
@@ -99,13 +99,15 @@ class RenewalWindows(BackgroundService):
         heapq.heappush(self._due, (self._clock() + wait, name, id))
         self._wake.set()
 
-    async def _run(self) -> None:
+    async def _run(self, tasks: Tasks) -> None:
         while True:
             self._wake.clear()
             wait = self._due[0][0] - self._clock() if self._due else RENEWAL_POLL_SECONDS
             if wait <= 0:
                 _, name, id = heapq.heappop(self._due)
-                next_poll = await self._poll(name, id)
+                next_poll: float | None = HOUR
+                with tasks.guard("renewal windows"):
+                    next_poll = await self._poll(name, id)
                 if next_poll is not None:
                     self._schedule(name, id, next_poll)
                 elif self._tracked.get(name) == id:
@@ -192,9 +194,9 @@ class OrderScheduler:
         self._notified: dict[str, object] = {}
         """What the status of each wildcard depended on when `on_change` last got it."""
         self._queue: list[tuple[float, str]] = []
-        self._attempts: dict[str, asyncio.Task[None]] = {}
+        self._attempts: set[str] = set()
         self._slots = FairSlots(MAX_ATTEMPTS)
-        self._task: asyncio.Task[None] | None = None
+        self._tasks = Tasks()
         self._registering: asyncio.Task[None] | None = None
         self._registered_with: tuple[AcmeConfig, tuple[str, ...]] | None = None
 
@@ -207,12 +209,13 @@ class OrderScheduler:
         """Start ordering certificates."""
         self._serve({})
         self.configure()
-        self._task = asyncio.create_task(self._run(), name="certificates")
+        self._tasks.supervise(self._run, name="certificate scheduler")
+        self._windows.start(self._tasks)
 
     async def stop(self) -> None:
         """Stop ordering. Another gateway takes over the orders in progress."""
         self._backlog.stop()
-        await cancel_and_wait(*self._attempts.values(), self._task, self._registering)
+        await self._tasks.close()
 
     def configure(self) -> None:
         """Apply changes to the gateway's hostnames and to the ACME settings."""
@@ -454,7 +457,7 @@ class OrderScheduler:
                 self._registering.cancel()
             self._registered_with = (acme, cas)
             registering = self._runner.authorities.register(cas)
-            self._registering = asyncio.create_task(registering, name="acme accounts")
+            self._registering = self._tasks.once(registering, name="ACME accounts")
 
     def _start_due(self, now: float) -> None:
         """Queue the names that are due, and start attempts while their tenants have slots."""
@@ -480,8 +483,8 @@ class OrderScheduler:
                 self._start(name, slot=tenant)
 
     def _start(self, name: str, *, slot: str | None) -> None:
-        attempt = self._attempt(name, slot)
-        self._attempts[name] = asyncio.create_task(attempt, name="certificate attempt")
+        self._attempts.add(name)
+        self._tasks.once(self._attempt(name, slot), name="certificate order")
 
     async def _attempt(self, name: str, slot: str | None) -> None:
         """Order a certificate or delete an obsolete one, and plan the next check.
@@ -490,23 +493,26 @@ class OrderScheduler:
         """
         # The name's settings may change during the attempt, so check it again soon.
         delay = PROPAGATION_SECONDS
-        try:
-            if slot is not None:
-                await pacing.turn()
-            if (site := self._inventory.site(name)) is not None:
-                delay = await self._runner.run(site)
-            # Don't delete the certificate while the backlog may still contain a claim for this
-            # name.
-            elif self._inventory.get(name).exists and not self._backlog:
-                await self._inventory.write(name, None)
-        except (Conflict, StateUnavailable) as error:
-            _log.info("certificates: abandoned the order for %s: %s", name, error)
-        except Exception:  # one name's failure must not stop the other orders
-            _log.exception("certificates: an order failed with an unexpected error")
-            delay = RECHECK_SECONDS
-        finally:
-            del self._attempts[name]
-            if slot is not None:
-                self._slots.release(slot)
-            self._wake.set()
+        with self._tasks.guard("certificate order"):
+            try:
+                if slot is not None:
+                    await pacing.turn()
+                if (site := self._inventory.site(name)) is not None:
+                    delay = await self._runner.run(site)
+                # Don't delete the certificate while the backlog may still contain a claim for it.
+                elif self._inventory.get(name).exists and not self._backlog:
+                    await self._inventory.write(name, None)
+            except (Conflict, StateUnavailable) as error:
+                _log.info("certificates: abandoned the order for %s: %s", name, error)
+            except Exception:
+                delay = RECHECK_SECONDS
+                obstacles = self._inventory.obstacles
+                # These two decide which certificates are wanted, so they must stay.
+                if obstacles.get(name) not in (Obstacle.COVERED, Obstacle.NO_CHALLENGE):
+                    obstacles[name] = Obstacle.INTERNAL_ERROR
+                raise
+        self._attempts.remove(name)
+        if slot is not None:
+            self._slots.release(slot)
+        self._wake.set()
         self._schedule(name, time.time() + delay)

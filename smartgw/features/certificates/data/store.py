@@ -28,7 +28,7 @@ from smartgw.transport.downstream.tls_server import Handshakes
 from smartgw.transport.peer_tls import ClusterTls, placeholder_pem
 from smartgw_certs.pending import PendingOrder
 from smartgw_hosts.pinned_tls import HOST_PROTOCOL
-from smartgw_hosts.tasks import cancel_and_wait
+from smartgw_hosts.tasks import Tasks
 from smartgw_hosts.ticks import next_tick
 lazy from smartgw.features.certificates.data.cache import CertificateCache
 
@@ -52,7 +52,7 @@ class Https(Extension):
         self._pending_orders: dict[str, PendingOrder] = {}
         self._make_encryptor = partial(load_encryptor, settings)
         self._apply_file_certificates()
-        self._task: asyncio.Task[None] | None = None
+        self._tasks = Tasks()
         identity = plane.listeners.identity
         self._listener = plane.listeners.server
         self._server = HttpsServer(
@@ -76,11 +76,11 @@ class Https(Extension):
     def start(self) -> None:
         """Start watching the certificate files."""
         silence_invalid_names()
-        self._task = asyncio.create_task(self._watch_files(), name="certificates")
+        self._tasks.supervise(self._watch_files, name="certificate files")
 
     async def stop(self) -> None:
         """Stop watching the certificate files."""
-        await cancel_and_wait(self._task)
+        await self._tasks.stop()
         if self._managed is not None:
             self._managed.close()
 
@@ -173,7 +173,7 @@ class Https(Extension):
         while True:
             await next_tick(POLL_SECONDS)
             self._fit_caches()
-            try:
+            with self._tasks.guard("certificate files"):
                 # Use a thread, because reading thousands of files would stall traffic.
                 if self._files != files:
                     files = self._files
@@ -181,8 +181,6 @@ class Https(Extension):
                     self._apply_file_certificates()
                 elif len(files) > 0 and await asyncio.to_thread(self._watched.poll):
                     self._apply_file_certificates()
-            except Exception:  # keep watching after an unexpected error
-                _log.exception("failed to reload the certificate files")
 
 
 def _load_files(files: Iterable[CertificateFiles]) -> WatchedCertificates:

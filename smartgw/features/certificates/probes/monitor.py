@@ -22,7 +22,7 @@ from smartgw.control.health.heartbeat import MAX_PROBED, GatewayReport
 from smartgw.features.certificates.probes.schedule import MIN_INTERVAL_SECONDS, ProbeSchedule
 from smartgw.features.certificates.probes.service import Probes
 from smartgw.features.certificates.probes.verdict import Routing
-from smartgw_hosts.tasks import cancel_and_wait, spawn, wait_at_most
+from smartgw_hosts.tasks import Tasks, wait_at_most
 
 _FILE: Final = "probes.json"
 _APPLY_TIMEOUT_SECONDS: Final = 2.0
@@ -62,13 +62,14 @@ class ProbeMonitor:
         self._announced: deque[tuple[float, str, str]] = deque(maxlen=MAX_PROBED)
         self._locks = WeakValueDictionary[str, asyncio.Lock]()
         self._wake = asyncio.Event()
-        self._tasks = {asyncio.create_task(self._run(), name="probes")}
+        self._tasks = Tasks()
+        self._tasks.supervise(self._run, name="probe scheduler")
         context.heartbeat.on_report.append(self._on_report)
         context.heartbeat.reporters.append(self._report)
 
     async def stop(self) -> None:
         """Stop probing, and save the results."""
-        await cancel_and_wait(*self._tasks)
+        await self._tasks.stop()
         await self._file.close()
 
     def watch(self, hostname: str, tenant: str, *, at_once: bool, is_own: bool = False) -> None:
@@ -141,7 +142,7 @@ class ProbeMonitor:
             self._wake.clear()
             now = time.monotonic()
             if (job := self._schedule.acquire(now)) is not None:
-                spawn(self._tasks, self._run_scheduled(*job), name="probe")
+                self._tasks.once(self._run_scheduled(*job), name="hostname probe")
                 await asyncio.sleep(_GAP_SECONDS)
             else:
                 due = self._schedule.next_due
@@ -152,8 +153,8 @@ class ProbeMonitor:
             await pacing.turn()
             await self.probe(hostname, confirm=True)
         except Exception:  # the hostname must stay on the schedule
-            _log.exception("%s could not be probed", hostname)
             self._schedule.record(hostname, time.monotonic(), failed=True)
+            raise
         finally:
             self._schedule.release(tenant)
             self._wake.set()

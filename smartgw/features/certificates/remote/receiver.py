@@ -41,7 +41,7 @@ from smartgw.telemetry.problem import Finding
 from smartgw_certs.pending import PendingOrder
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
-from smartgw_hosts.tasks import cancel_and_wait
+from smartgw_hosts.tasks import Tasks
 
 _POLL_PAUSE: Final = 0.02
 _RETRY_SECONDS: Final = 1.0
@@ -108,18 +108,18 @@ class CertificateReceiver:
         self._requested: set[str] = set()
         self._fault = ""
         self._report_at = 0.0
-        self._task: asyncio.Task[None] | None = None
+        self._tasks = Tasks()
         self._log = RateLimitedLogger(60.0, _log)
 
     def start(self) -> None:
         """Serve the stored certificates, and start polling."""
         self._serve(self._records.path, {})
         self._publish_plan(self._plan.value)
-        self._task = asyncio.create_task(self._run(), name="remote certificates")
+        self._tasks.supervise(self._run, name="remote certificates")
 
     async def hand_over(self) -> None:
         """Stop writing the file, so that the next process can take over."""
-        await cancel_and_wait(self._task)
+        await self._tasks.stop()
         await self._plan.close()
 
     async def stop(self) -> None:
@@ -176,10 +176,9 @@ class CertificateReceiver:
                 if is_corruption(error):
                     with contextlib.suppress(sqlite3.Error):
                         self._clear()
-            except Exception as error:  # an internal error must not stop polling
-                pause = _RETRY_SECONDS
-                self._log(logging.ERROR, "internal", "certificates: a poll failed", error=error)
+            except Exception:
                 self._failed("internal error")
+                raise
             await asyncio.sleep(pause)
 
     async def _sync(self) -> float:

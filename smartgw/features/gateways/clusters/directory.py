@@ -43,7 +43,7 @@ from smartgw_hosts.ownership.source import FetchedList
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.resolver import CachingResolver
-from smartgw_hosts.tasks import cancel_and_wait, wait_at_most
+from smartgw_hosts.tasks import Tasks, wait_at_most
 from smartgw_hosts.text import read_text, trusting
 from smartgw_hosts.ticks import next_tick
 
@@ -190,7 +190,6 @@ class DirectoryFollower:
         self._log = RateLimitedLogger(60.0, _log)
         self._wake = asyncio.Event()
         self._polled = asyncio.Event()
-        self._tasks: list[asyncio.Task[None]] = []
         self._saved = SavedValue[ClusterList | None](
             saved_file,
             "the last cluster list",
@@ -205,12 +204,10 @@ class DirectoryFollower:
 
     # ---- lifecycle ----
 
-    async def start(self) -> None:
+    async def start(self, tasks: Tasks) -> None:
         """Start polling, and wait briefly for the first result. Read errors are not raised."""
-        self._tasks = [
-            asyncio.create_task(self._run(), name="directory"),
-            asyncio.create_task(self._watch_grace(), name="directory grace period"),
-        ]
+        tasks.supervise(lambda: self._run(tasks), name="cluster directory")
+        tasks.every(_GRACE_CHECK_SECONDS, self._check_grace, name="directory grace period")
         if self._sources:
             try:
                 async with asyncio.timeout(START_SECONDS):
@@ -222,7 +219,6 @@ class DirectoryFollower:
                 )
 
     async def stop(self) -> None:
-        await cancel_and_wait(*self._tasks)
         await self._saved.close()
 
     def configure(self, settings: PeersConfig) -> None:
@@ -327,13 +323,10 @@ class DirectoryFollower:
         else:
             self._directory.configure(settings.grace_period)
 
-    async def _run(self) -> None:
+    async def _run(self, tasks: Tasks) -> None:
         while True:
-            try:
+            with tasks.guard("cluster directory"):
                 await self._poll()
-            except Exception:
-                # Keep polling after any error. The grace period continues to run.
-                _log.exception("failed to poll the cluster directory; retrying")
             self._polled.set()
             if self._settings.file is not None:
                 await next_tick(FILE_POLL_SECONDS)
@@ -389,14 +382,12 @@ class DirectoryFollower:
             text = f"{source.name} is providing the cluster list again"
             self._log(logging.INFO, source.name, text)
 
-    async def _watch_grace(self) -> None:
+    def _check_grace(self) -> None:
         """End the grace period on time, even if a slow read is in progress."""
-        while True:
-            await next_tick(_GRACE_CHECK_SECONDS)
-            directory = self._directory
-            if directory is not None and directory.due is not None:
-                directory.tick(time.monotonic())
-                self._publish_view()
+        directory = self._directory
+        if directory is not None and directory.due is not None:
+            directory.tick(time.monotonic())
+            self._publish_view()
 
     def _current(self) -> ClusterView:
         directory = self._directory

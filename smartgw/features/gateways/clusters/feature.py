@@ -1,6 +1,5 @@
 """Connects the clusters feature to the gateway."""
 
-import asyncio
 import time
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
@@ -26,7 +25,6 @@ from smartgw.settings.keys import load_cluster_identity
 from smartgw.telemetry.metrics import Family
 from smartgw.telemetry.problem import Finding
 from smartgw.transport.upstream.peer_addresses import PeerReachability
-from smartgw_hosts.tasks import cancel_and_wait
 
 
 class ClustersFeature(Feature):
@@ -45,7 +43,6 @@ class ClustersFeature(Feature):
             settings.cluster, key, settings.peers, self._publish, saved_file
         )
         self.view = self.directory.view
-        self._probing: asyncio.Task[None] | None = None
 
     def directory_age(self) -> float | None:
         return self.directory.confirmed_ago
@@ -57,7 +54,7 @@ class ClustersFeature(Feature):
         handlers = self.context.data_plane.handlers
         handlers.subscribe(topics.CLUSTERS_STALE, lambda _: self.directory.refresh())
         self._publish(self.directory.view)
-        await self.directory.start()
+        await self.directory.start(self.tasks)
 
     def started(self) -> None:
         context = self.context
@@ -70,7 +67,7 @@ class ClustersFeature(Feature):
         context.heartbeat.reporters.append(
             lambda: {"reaches": tuple(sorted(reach.reachable)[:MAX_REACHED])}
         )
-        self._probing = asyncio.create_task(reach.run(), name="peer probes")
+        self.tasks.supervise(reach.run, name="peer probes")
 
     def _view_to_probe(self) -> ClusterView:
         # Healthy peers reject a cluster that is out of the directory, and would seem to be down.
@@ -88,7 +85,6 @@ class ClustersFeature(Feature):
         self.directory.configure(self.context.settings.peers)
 
     async def stop(self) -> None:
-        await cancel_and_wait(self._probing)
         await self.directory.stop()
 
     def handover_state(self) -> Mapping[str, Any]:

@@ -22,7 +22,7 @@ from smartgw.state.kinds import map_secrets
 from smartgw.state.store import JetStreamStore
 from smartgw.telemetry.problem import Finding, Severity
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
-from smartgw_hosts.tasks import BackgroundService
+from smartgw_hosts.tasks import Tasks
 
 _SCAN_SECONDS: Final = 0.5
 _PAUSE_FACTOR: Final = 50.0
@@ -31,7 +31,7 @@ _PAUSE_FACTOR: Final = 50.0
 _log = RateLimitedLogger(60.0, logging.getLogger(__name__))
 
 
-class Reencryption(BackgroundService):
+class Reencryption:
     """Runs on every gateway that has a secondary key. Compare-and-swap resolves races.
 
     It keeps scanning, because a restored backup can bring back secrets that need that key.
@@ -47,11 +47,13 @@ class Reencryption(BackgroundService):
         self._certificates = certificates
         self._remaining: int | None = None
         self._pause = _SCAN_SECONDS
+        self._is_started = False
         context.heartbeat.reporters.append(lambda: {"encryption_keys": self.key_ids})
 
-    def start(self) -> None:
+    def start(self, tasks: Tasks) -> None:
         if self._context.store is not None and not self.is_complete:
-            self._task = asyncio.create_task(self._run(), name="re-encryption")
+            self._is_started = True
+            tasks.supervise(self._run, name="re-encryption")
 
     @property
     def is_complete(self) -> bool:
@@ -63,7 +65,7 @@ class Reencryption(BackgroundService):
 
     def findings(self) -> Iterator[Finding]:
         """Yield the progress, for operators who replace the key by hand."""
-        if self._task is not None:
+        if self._is_started:
             progress = f"{self._remaining or 'no'} secrets need encryption.secondary_key_file"
             if self._remaining is None:
                 progress = "re-encryption waits until all gateways have the same primary key"

@@ -33,7 +33,7 @@ from smartgw.state.kinds import key_of
 from smartgw.telemetry.problem import Finding
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
-from smartgw_hosts.tasks import BackgroundService
+from smartgw_hosts.tasks import Tasks
 
 _STALLED_SECONDS: Final = 120.0
 _POLL_SECONDS: Final = 0.5
@@ -56,7 +56,7 @@ def stalled_rotations(membership: Membership, now: float) -> Iterator[Finding]:
             yield Finding(ROTATION_UNFINISHED, facts)
 
 
-class RotationService(BackgroundService):
+class RotationService:
     """Runs on every gateway while a rotation is unfinished. Compare-and-swap resolves races."""
 
     def __init__(
@@ -66,14 +66,10 @@ class RotationService(BackgroundService):
         self._host_keys = host_keys
         self.reencryption = Reencryption(context, certificates)
 
-    def wake(self) -> None:
+    def wake(self, tasks: Tasks) -> None:
         """Start working if a change of the shared state requires it."""
-        if (self._task is None or self._task.done()) and self._has_work():
-            self._task = asyncio.create_task(self._run(), name="key rotations")
-
-    async def stop(self) -> None:
-        await super().stop()
-        await self.reencryption.stop()
+        if not tasks.running("key rotations") and self._has_work():
+            tasks.supervise(self._run, name="key rotations")
 
     async def keys_in_use(self) -> dict[str, Any]:
         """Return the keys that this gateway has loaded, and what still depends on older keys."""

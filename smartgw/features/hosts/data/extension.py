@@ -45,7 +45,7 @@ from smartgw.transport.scheduling import FairScheduler
 from smartgw_hosts.http.heads import HTTP_2
 from smartgw_hosts.protocol.identity import PublicKey, encode64
 from smartgw_hosts.system import use_bbr_if_distant
-from smartgw_hosts.tasks import cancel_and_wait, spawn
+from smartgw_hosts.tasks import Tasks
 from smartgw_hosts.tunnel.handshake import (
     APP_REFUSAL_HEADER,
     APP_URL_HEADER,
@@ -167,9 +167,9 @@ class Tunnels(Extension):
         self._arriving = Allowance[Exchange](_MAX_HANDSHAKES, _is_arriving)
         self._arriving_large = Allowance[Exchange](_MAX_LARGE_HANDSHAKES, _is_arriving)
         self._verifying = FairShare()
-        self._handshakes: set[asyncio.Task[None]] = set()
+        self._handshakes = Tasks()
         self._poll_results: dict[int, PollResult] = {}
-        self._reporting: asyncio.Task[None] | None = None
+        self._reporting = Tasks()
         self._tunnels: dict[int, TunnelHttp2Client] = {}
         self._notices: dict[int, tuple[str, str]] = {}
         self._overload = plane.listeners.server.overload
@@ -247,11 +247,11 @@ class Tunnels(Extension):
         """Cancel pending handshakes and close all tunnels gracefully."""
         if self._check_timer is not None:
             self._check_timer.cancel()
-        await cancel_and_wait(*self._handshakes)
+        await self._handshakes.stop()
         for tunnel in list(self._tunnels.values()):
             tunnel.on_polled = None
             tunnel.finish(TunnelEnd.DRAINED)
-        await cancel_and_wait(self._reporting)
+        await self._reporting.stop()
 
     # ---- memory ----
 
@@ -322,8 +322,8 @@ class Tunnels(Extension):
             body=body,
             usable=self._tunnels[number].accepts_requests,
         )
-        if self._reporting is None or self._reporting.done():
-            self._reporting = self.pools.loop.create_task(self._report_polls(), name="inventories")
+        if not self._reporting.running("inventories"):
+            self._reporting.supervise(self._report_polls, name="inventories")
 
     async def _report_polls(self) -> None:
         while self._poll_results:
@@ -349,11 +349,8 @@ class Tunnels(Extension):
                 self._refuse(evicted, HandshakeReason.OVERLOADED, _TOO_MANY_HANDSHAKES)
             if evicted is exchange:
                 return
-            spawn(
-                self._handshakes,
-                self._complete_handshake(exchange, downstream),
-                name="tunnel handshake",
-            )
+            handshake = self._complete_handshake(exchange, downstream)
+            self._handshakes.once(handshake, name="tunnel handshake")
 
     def _allowance_for(self, exchange: Exchange) -> Allowance[Exchange]:
         is_large = exchange.request.length > MAX_HANDSHAKE_BYTES

@@ -4,7 +4,6 @@ Every gateway does this for the agents that are connected to it. The writes are 
 hostname is released only when all gateways of the cluster report it as unused.
 """
 
-import asyncio
 import logging
 import time
 from collections import defaultdict
@@ -46,7 +45,6 @@ from smartgw.state.interface import (
     StateUnavailable,
 )
 from smartgw.telemetry.problem import Finding, ProblemType, Severity, Subject
-from smartgw_hosts.tasks import cancel_and_wait
 from smartgw_hosts.tunnel.inventory import ContainerProblem
 
 WORKLOAD_REJECTED: Final = ProblemType(
@@ -87,14 +85,9 @@ class LabelsFeature(Feature):
         self._updates: Mapping[str, LabelUpdate] = {}
         self._timers = UnusedHostnames()
         self._failures: dict[Write, tuple[str, float]] = {}
-        self._writer: asyncio.Task[None] | None = None
         context.heartbeat.reporters.append(
             lambda: {"unused_hostnames": tuple(held.hostname for held in self.unused)}
         )
-
-    async def stop(self) -> None:
-        """Cancel the writes in progress."""
-        await cancel_and_wait(self._writer)
 
     async def check(self, now: float) -> Sequence[Finding]:
         self._update(now)
@@ -124,9 +117,9 @@ class LabelsFeature(Feature):
             write: entry for write, entry in self._failures.items() if write in writes
         }
         self._report(agents, writes)
-        is_idle = self._writer is None or self._writer.done()
+        is_idle = not self.tasks.running("container labels")
         if store is not None and is_idle and (writes or self.unused):
-            self._writer = asyncio.create_task(self._write(store, writes, policy), name="labels")
+            self.tasks.once(self._write(store, writes, policy), name="container labels")
 
     def _agents(self) -> list[Agent]:
         return [
@@ -179,23 +172,20 @@ class LabelsFeature(Feature):
     async def _write(
         self, store: StateStore, writes: Mapping[Write, ContainerWrite], policy: LabelSettings
     ) -> None:
-        try:
-            await self._release(store, policy)
-            retry_at = {write: due for write, (_, due) in self._failures.items()}
-            ready = (
-                (hostname, app_id)
-                for hostname, app_id in fair_order(writes, retry_at, time.monotonic())
-                if app_key(app_id) in store.state.records
-            )
-            for hostname, app_id in islice(ready, _WRITES_PER_ROUND):
-                request = writes[hostname, app_id]
-                with self._recording_failure((hostname, app_id)):
-                    if hostname:
-                        await self._claim(store, hostname, app_id, request)
-                    else:
-                        await self._write_update(store, app_id)
-        except Exception:  # the next round must still run
-            _log.exception("failed to apply container labels; retrying shortly")
+        await self._release(store, policy)
+        retry_at = {write: due for write, (_, due) in self._failures.items()}
+        ready = (
+            (hostname, app_id)
+            for hostname, app_id in fair_order(writes, retry_at, time.monotonic())
+            if app_key(app_id) in store.state.records
+        )
+        for hostname, app_id in islice(ready, _WRITES_PER_ROUND):
+            request = writes[hostname, app_id]
+            with self._recording_failure((hostname, app_id)):
+                if hostname:
+                    await self._claim(store, hostname, app_id, request)
+                else:
+                    await self._write_update(store, app_id)
 
     @contextmanager
     def _recording_failure(self, write: Write) -> Iterator[None]:

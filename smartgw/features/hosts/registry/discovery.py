@@ -42,7 +42,7 @@ from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.identity import PublicKey
 from smartgw_hosts.protocol.messages import Message, RejectionReason, SignedMessage
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
-from smartgw_hosts.tasks import cancel_and_wait
+from smartgw_hosts.tasks import Tasks
 from smartgw_hosts.ticks import until_tick
 from smartgw_hosts.token_bucket import TokenBucket
 
@@ -136,7 +136,6 @@ class Discovery:
         trust: the enrollment source.
 
     Attributes:
-        _loops: the background tasks, which exist only between `start` and `stop`.
         _probes: the running NATS pings, and the challenges that tell hosts of their clock skew.
         _start_timer: set while the queued verifications wait for the rate limit.
         _changes: the records that `on_update` has yet to receive, by host ID. None is a removal.
@@ -177,9 +176,8 @@ class Discovery:
         self._queued_verifications: deque[Verify] = deque()
         self._rate_limit = TokenBucket(VERIFICATION_RATE, VERIFICATION_BURST)
         self._start_timer: asyncio.TimerHandle | None = None
-        self._verifications: set[asyncio.Task[None]] = set()
-        self._probes: set[asyncio.Task[object]] = set()
-        self._loops: list[asyncio.Task[None]] = []
+        self._tasks = Tasks()
+        self._is_started = False
         self._changes: OrderedDict[str, HostRecord | None] = OrderedDict()
         self._large_hosts: set[str] = set()
         self._granted: dict[str, tuple[str, ...]] = {}
@@ -197,20 +195,20 @@ class Discovery:
         """
         self._last_run_at = self._clock()
         self._enroll(self._trust.current)
-        self._loops.append(asyncio.create_task(self._watch(self._trust), name="enrollments"))
+        self._is_started = True
+        self._tasks.supervise(self._watch_enrollments, name="enrollments")
         if hosts := tuple(restored):
             self._execute(self._pool.restore(hosts, self._now(), time.time()))
-        self._loops.append(asyncio.create_task(self._tick_loop(), name="discovery ticks"))
+        self._tasks.supervise(self._tick_loop, name="host discovery")
 
     async def stop(self) -> None:
         """Stop all tasks and verifications. The NATS client keeps running."""
-        tasks = [*self._loops, *self._verifications, *self._probes]
-        self._loops.clear()
+        self._is_started = False
         self._queued_verifications.clear()
         for timer in (self._flush_timer, self._start_timer):
             if timer is not None:
                 timer.cancel()
-        await cancel_and_wait(*tasks)
+        await self._tasks.stop()
 
     def suspect(self, host_id: str) -> None:
         """Verify a host now, because a request could not reach it."""
@@ -220,7 +218,7 @@ class Discovery:
 
     @property
     def _is_running(self) -> bool:
-        return bool(self._loops)
+        return self._is_started
 
     def _now(self) -> float:
         """Return the monotonic time, first notifying the pool if this process has stalled.
@@ -287,24 +285,17 @@ class Discovery:
             return
         age = (wall_ms - claims.time_ms) / 1000
         reminder_is_due = self.clock_skew.record(claims, detail, now, age=age)
-        if reminder_is_due and len(self._probes) < MAX_CONCURRENT_PROBES:
+        if reminder_is_due and self._tasks.running("discovery probe") < MAX_CONCURRENT_PROBES:
             # Ignore the verdict: the host will reject the challenge because of the skew.
             request = Verify(_NO_TICKET, claims.host_id, description.address, description.key)
-            task = asyncio.create_task(self._challenge(request))
-            self._probes.add(task)
-            task.add_done_callback(self._on_probe_done)
+            self._tasks.once(self._challenge(request), name="discovery probe")
 
     def _enroll(self, enrollments: Sequence[Enrollment], removed: Sequence[str] = ()) -> None:
         self._execute(self._pool.enroll(enrollments, self._now(), time.time(), removed=removed))
 
-    async def _watch(self, trust: EnrollmentSource) -> None:
+    async def _watch_enrollments(self) -> None:
         while True:
-            try:
-                await trust.watch(self._enroll)
-            except Exception as error:
-                self._log(
-                    logging.ERROR, "trust", "discovery: watching enrollments failed", error=error
-                )
+            await self._trust.watch(self._enroll)
             await asyncio.sleep(RETRY_SECONDS)
 
     async def _tick_loop(self) -> None:
@@ -315,10 +306,8 @@ class Discovery:
             await asyncio.sleep(delay)
             now = self._clock()
             self.lag.record(max(0.0, now - due), now)
-            try:
+            with self._tasks.guard("host discovery"):  # leases cannot wait for a backoff
                 self._tick()
-            except Exception as error:
-                self._log(logging.ERROR, "tick", "discovery: a tick failed", error=error)
 
     def _tick(self) -> None:
         now = self._now()
@@ -438,15 +427,8 @@ class Discovery:
 
     def _start_ping(self) -> None:
         # Skipping a ping is harmless, because the pool requests another one every few seconds.
-        if len(self._probes) < MAX_CONCURRENT_PROBES:
-            task = asyncio.create_task(self._ping())
-            self._probes.add(task)
-            task.add_done_callback(self._on_probe_done)
-
-    def _on_probe_done(self, task: asyncio.Task[object]) -> None:
-        self._probes.discard(task)
-        if not task.cancelled() and (error := task.exception()) is not None:
-            self._log(logging.ERROR, "ask", "discovery: pinging NATS failed", error=error)
+        if self._tasks.running("discovery probe") < MAX_CONCURRENT_PROBES:
+            self._tasks.once(self._ping(), name="discovery probe")
 
     async def _ping(self) -> None:
         """Ping NATS, and tell the pool whether it works."""
@@ -469,7 +451,8 @@ class Discovery:
         if waits_for_rate_limit:
             return
         while (
-            self._queued_verifications and len(self._verifications) < MAX_CONCURRENT_VERIFICATIONS
+            self._queued_verifications
+            and self._tasks.running("host verification") < MAX_CONCURRENT_VERIFICATIONS
         ):
             if not self._pool.is_ticket_valid(self._queued_verifications[0].ticket):
                 # The host left, moved or lost its enrollment while the verification was queued.
@@ -482,23 +465,12 @@ class Discovery:
                     wait, self._resume_verifications
                 )
                 return
-            task = asyncio.create_task(self._verify(self._queued_verifications.popleft()))
-            self._verifications.add(task)
-            task.add_done_callback(self._on_verification_done)
+            request = self._queued_verifications.popleft()
+            task = self._tasks.once(self._verify(request), name="host verification")
+            task.add_done_callback(lambda _: self._start_verifications())
 
     def _resume_verifications(self) -> None:
         self._start_timer = None
-        self._start_verifications()
-
-    def _on_verification_done(self, task: asyncio.Task[None]) -> None:
-        self._verifications.discard(task)
-        if not task.cancelled() and (error := task.exception()) is not None:
-            self._log(
-                logging.ERROR,
-                "verdict",
-                "discovery: processing a verification result failed",
-                error=error,
-            )
         self._start_verifications()
 
     async def _verify(self, request: Verify) -> None:

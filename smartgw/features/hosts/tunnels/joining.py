@@ -49,7 +49,7 @@ from smartgw_hosts.protocol.ids import check_app_id, check_id
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.protocol.strict_json import parse_object
 from smartgw_hosts.resolver import CachingResolver
-from smartgw_hosts.tasks import cancel_and_wait, spawn
+from smartgw_hosts.tasks import Tasks
 from smartgw_hosts.tunnel.handshake import HandshakeReason, HandshakeRefused
 from smartgw_hosts.tunnel.inventory import split_host_id
 
@@ -384,7 +384,7 @@ class HostVerifier:
         self._hosts = VerifiedHosts(on_change)
         self.invalidate = self._hosts.invalidate
         self._resolver = CachingResolver()
-        self._renewals: set[asyncio.Task[None]] = set()
+        self.tasks = Tasks()
         self._warn = RateLimitedLogger(60.0, logging.getLogger(__name__))
 
     @property
@@ -418,11 +418,7 @@ class HostVerifier:
         """Reverify connected hosts whose approval is about to go stale."""
         if len(self._hosts) and self.is_configured:
             for claim in self._hosts.due(connected, time.monotonic()):
-                spawn(self._renewals, self._reverify(claim), name="verifier")
-
-    async def stop(self) -> None:
-        """Cancel pending verifier requests."""
-        await cancel_and_wait(*self._renewals)
+                self.tasks.once(self._reverify(claim), name="host verifier")
 
     async def _reverify(self, claim: HostClaim) -> None:
         with contextlib.suppress(

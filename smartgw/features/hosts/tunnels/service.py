@@ -54,7 +54,7 @@ from smartgw.state.config_state import ConfigState, StateDiff
 from smartgw.telemetry.problem import Finding
 from smartgw_hosts.protocol.placement import MAX_TUNNEL_NOTICE_BYTES
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
-from smartgw_hosts.tasks import cancel_and_wait
+from smartgw_hosts.tasks import Tasks
 from smartgw_hosts.ticks import next_tick
 from smartgw_hosts.tunnel.inventory import (
     split_host_id,
@@ -120,7 +120,7 @@ class HostTunnels:
         )
         self._replicas: tuple[TunnelReplica, ...] = ()
         self._suspended: frozenset[str] = frozenset()
-        self._poll_task: asyncio.Task[None] | None = None
+        self._tasks = Tasks()
         self._rate_limited_log = RateLimitedLogger(REPORT_SECONDS, _log)
 
     def subscribe(self, handlers: Handlers) -> None:
@@ -137,8 +137,8 @@ class HostTunnels:
     async def stop(self) -> None:
         """Stop polling enrollments and cancel pending verifier requests."""
         self._inventories.stop()
-        await cancel_and_wait(self._poll_task)
-        await self._grants.verifier.stop()
+        await self._tasks.close()
+        await self._grants.verifier.tasks.stop()
 
     def configure(self) -> None:
         """Apply the current settings."""
@@ -280,8 +280,8 @@ class HostTunnels:
         self._start()
 
     def _start(self) -> None:
-        if self._poll_task is None:
-            self._poll_task = asyncio.create_task(self._poll_loop(), name="tunnels")
+        if not self._tasks.running("tunnel checks"):
+            self._tasks.supervise(self._poll_loop, name="tunnel checks")
 
     async def _update_agents(self) -> None:
         """Apply quotas and the passage of time to the containers of all agents."""
@@ -297,7 +297,8 @@ class HostTunnels:
         due = 0.0
         while True:
             await next_tick(POLL_INTERVAL)
-            try:
+            # Without backoff, or a revoked enrollment would go unnoticed for longer.
+            with self._tasks.guard("tunnel checks"):
                 now = time.monotonic()
                 self._grants.verifier.renew(self.hosts.boots)
                 while self.hosts.tick(self._grants.grant_of, now, _BATCH_SIZE):
@@ -309,5 +310,3 @@ class HostTunnels:
                 if now >= due:
                     due = now + REPORT_SECONDS
                     await self.tokens.remove_idle()
-            except Exception:  # keep polling, or a revoked enrollment would go unnoticed
-                _log.exception("failed to check tunnels; retrying shortly")

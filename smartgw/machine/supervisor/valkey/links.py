@@ -23,7 +23,7 @@ from smartgw.features.gateways.records import Machine
 from smartgw.proxy.limits.redis_client import RedisClient, ReplyStream
 from smartgw.proxy.limits.redis_connection import StoreError
 from smartgw_hosts.servers import stop_listening
-from smartgw_hosts.tasks import cancel_and_wait
+from smartgw_hosts.tasks import cancel_and_wait, first_of
 lazy from smartgw.machine.supervisor.valkey.tls_listener import TlsListener
 
 CONNECT_SECONDS: Final = 2.0
@@ -215,15 +215,10 @@ def _start_relay(client: _Stream, dial: Callable[[], Awaitable[_Stream]]) -> asy
         with contextlib.suppress(OSError):
             async with asyncio.timeout(CONNECT_SECONDS):
                 server = await dial()
-            copies = (
-                asyncio.create_task(_copy(client[0], server[1])),
-                asyncio.create_task(_copy(server[0], client[1])),
-            )
             try:
-                await asyncio.wait(copies, return_when=asyncio.FIRST_COMPLETED)
+                await first_of(_copy(client[0], server[1]), _copy(server[0], client[1]))
             finally:
                 server[1].transport.abort()
-                await cancel_and_wait(*copies)
 
     task = asyncio.create_task(relay(), name="valkey relay")
     task.add_done_callback(lambda _: client[1].transport.abort())

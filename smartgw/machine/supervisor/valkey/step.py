@@ -18,7 +18,7 @@ from smartgw.machine.supervisor.valkey.links import Links
 from smartgw.machine.supervisor.valkey.loop_thread import LoopThread
 from smartgw.proxy.limits.redis_client import RedisClient
 from smartgw.proxy.limits.redis_connection import StoreError
-from smartgw_hosts.tasks import cancel_and_wait
+from smartgw_hosts.tasks import Tasks, cancel_and_wait
 from smartgw_hosts.ticks import until_tick
 
 PROBE_SECONDS: Final = 1.0
@@ -133,7 +133,7 @@ class PrimaryFollower:
         self._routed_to: Server | None = None
         self._probe_clients: dict[str, RedisClient] = {}
         self._probing: asyncio.Task[None] | None = None
-        self._copying: asyncio.Task[None] | None = None
+        self._copying = Tasks()
         self._thread = LoopThread("valkey")
 
     async def update(self, machines: Sequence[Machine]) -> None:
@@ -156,7 +156,8 @@ class PrimaryFollower:
         await self._links.update(machines)
 
     async def _close(self) -> None:
-        await cancel_and_wait(self._probing, self._copying)
+        await cancel_and_wait(self._probing)
+        await self._copying.stop()
         for client in self._probe_clients.values():
             await client.aclose()
         await self._links.close()
@@ -198,14 +199,13 @@ class PrimaryFollower:
     async def _switch_to(self, primary: Server) -> None:
         # A switch that fails halfway must be followed by another, even to the previous server.
         self._routed_to = None
-        await cancel_and_wait(self._copying)
+        await self._copying.stop()
         await self._links.route_to(primary.machine_id)
         self._routed_to = primary
         self.primary_id = primary.machine_id
         self._keep_awake()
         if primary.machine_id != self._machine_id:
-            copying = self._copy_budgets(primary.machine_id)
-            self._copying = asyncio.create_task(copying, name="valkey budgets")
+            self._copying.once(self._copy_budgets(primary.machine_id), name="valkey budgets")
 
     async def _copy_budgets(self, primary_id: str) -> None:
         """Give a new primary the counts that it lacks, and then keep a copy of its counts."""

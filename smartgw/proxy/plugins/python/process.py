@@ -18,7 +18,7 @@ from smartgw.proxy.plugins.python.plugin import FAILED, CallPython
 from smartgw.transport.exchange import Exchange
 from smartgw.transport.upstream.fair_queue import FairQueue
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
-from smartgw_hosts.tasks import spawn
+from smartgw_hosts.tasks import Tasks
 
 _START_TIMEOUT: Final = 10.0
 _EXIT_GRACE_SECONDS: Final = 0.1
@@ -278,7 +278,7 @@ class PythonFiles:
         self._settings = settings
         self._files: dict[str, _File] = {}
         self._loop = asyncio.get_running_loop()
-        self._starting: set[asyncio.Task[None]] = set()
+        self._tasks = Tasks()
         self._retired = False
 
     def call(self, exchange: Exchange, operation: CallPython, callback: ResultCallback) -> object:
@@ -352,7 +352,7 @@ class PythonFiles:
             self._settings.timeout, on_result, partial(self._on_process_exit, name, file)
         )
         process.retired = self._retired
-        spawn(self._starting, self._run(name, process), name=f"plugin {name}")
+        self._tasks.once(self._run(name, process), name="plugin start")
         return process
 
     async def _run(self, name: str, process: PythonProcess) -> None:

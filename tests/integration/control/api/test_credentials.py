@@ -230,7 +230,7 @@ async def test_a_bad_jwks_response_keeps_the_previous_keys(
         assert await source.renew()
         assert expected_error in source.error
         assert source.keys is keys
-        await source.stop()
+        await source.tasks.stop()
 
 
 @pytest.mark.parametrize(
@@ -264,7 +264,7 @@ async def test_the_jwks_url_is_discovered_from_the_issuer(
         assert await source.renew()
         assert expected_error in source.error
         assert bool(source.keys.named) == (not expected_error)
-        await source.stop()
+        await source.tasks.stop()
 
 
 async def test_an_unreachable_jwks_url_is_reported() -> None:

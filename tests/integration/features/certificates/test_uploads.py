@@ -12,6 +12,7 @@ import pytest
 from cryptography import x509
 
 from smartgw.cli.main import main
+from smartgw.features.certificates.acme.orders import OrderRunner
 from smartgw.features.domains.prober import CheckResult, ProofProber
 from smartgw.features.domains.proofs import PROVEN, DomainProof
 from smartgw_certs.local import LocalCa
@@ -223,6 +224,15 @@ async def test_a_wildcard_can_be_uploaded_before_its_domain_exists(
     await add_wildcard(site, monkeypatch, "early.example.org")
     await site.expect(source="uploaded", state="valid", app_id=site.app)
     await site.wait_until_served(issued)
+
+
+async def test_an_unexpected_error_before_the_order_is_shown_as_its_reason(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(OrderRunner, "_limit_delay", Mock(side_effect=ValueError("a bug")))
+    await add_wildcard(site, monkeypatch, "bug.example.org")
+    shown = await site.expect(state="missing", reason="internal error")
+    assert "this is a bug" in shown["hint"]
 
 
 async def test_an_unexpected_error_fails_the_order_visibly(

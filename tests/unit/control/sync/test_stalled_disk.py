@@ -9,6 +9,7 @@ import pytest
 
 from smartgw.control.sync.applier import ChangeApplier
 from smartgw_hosts.protocol.identity import Identity
+from smartgw_hosts.tasks import Tasks
 
 
 async def test_the_latest_change_is_saved_once_the_disk_recovers(
@@ -30,11 +31,13 @@ async def test_the_latest_change_is_saved_once_the_disk_recovers(
     gateway.settings.state.dir = tmp_path
     gateway.settings.identity.seed_file = None
     applier = ChangeApplier(gateway, Mock(), Mock())
-    applier.start(None)
+    tasks = Tasks()
+    applier.start(tasks, None)
     for generation in (1, 2, 3, 123456789):
         assert applier.start_probation(generation)
     assert not writes
     recovered.set()
     assert saved.wait(30)
     assert len(writes) <= 2
-    await applier.stop()
+    await tasks.stop()
+    applier.release_files()

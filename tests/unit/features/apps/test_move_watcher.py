@@ -7,6 +7,7 @@ import pytest
 
 from smartgw.features.apps.moves.doubt import MoveWatcher
 from smartgw.state.interface import StateUnavailable
+from smartgw_hosts.tasks import Tasks
 
 
 @pytest.mark.parametrize("has_quorum", [True, False])
@@ -25,7 +26,7 @@ async def test_a_replica_that_merely_answers_confirms_nothing(has_quorum: bool) 
     watcher = MoveWatcher(Mock(store=store, data_plane=Mock(wait_applied=AsyncMock())))
     watcher.hold_writes()
     assert watcher.is_starting
-    watcher.start()
-    await asked.wait()
-    await watcher.stop()
+    async with Tasks() as tasks:
+        watcher.start(tasks)
+        await asked.wait()
     assert watcher.is_starting != has_quorum

@@ -12,6 +12,7 @@ from smartgw.features.apps.records import app_key, register
 from smartgw.features.domains.lifecycle import DAY, HOUR, ClaimState
 from smartgw.features.domains.prober import CheckResult, Claim
 from smartgw.features.domains.proofs import (
+    CHECK_CRASHED,
     PROVEN,
     DomainProof,
     ProofFailure,
@@ -110,6 +111,25 @@ async def test_unchanged_result_is_not_written() -> None:
         harness.now += DAY
         await harness.run_checks()
     assert harness.store.writes == writes
+    await harness.stop()
+
+
+@pytest.mark.parametrize("state", [ClaimState.PENDING, ClaimState.ACTIVE])
+async def test_an_unexpected_error_is_the_visible_result_of_a_check(
+    state: ClaimState, caplog: pytest.LogCaptureFixture
+) -> None:
+    harness = WatcherHarness("eu")
+    await harness.stop()
+    await harness.claim()
+    if state is ClaimState.ACTIVE:
+        harness.dns["eu"].findings["shop"] = PROVEN
+        await harness.run_checks()
+    with patch.object(harness.dns["eu"], "check", side_effect=KeyError("a bug")):
+        for _ in range(10):
+            harness.now += HOUR
+            assert await harness.run_checks() is state
+    assert dict(harness.get_claim().checks)["eu"].finding == CHECK_CRASHED
+    assert "a bug" in caplog.text
     await harness.stop()
 
 

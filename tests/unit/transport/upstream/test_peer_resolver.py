@@ -37,4 +37,4 @@ async def test_gateways_are_known_by_address_at_once_and_by_name_soon() -> None:
         resolver.update(ClusterView(Mode.UNKNOWN, "c1", ClusterList(())))
         assert updates[-1] == frozenset()
     finally:
-        await resolver.stop()
+        await resolver.tasks.stop()

@@ -14,6 +14,7 @@ from smartgw.features.gateways.clusters.directory import DirectoryFollower
 from smartgw.routing.clusters.view import ClusterView, Mode
 from smartgw.settings.sections.peers import PeersConfig
 from smartgw.telemetry.exposition import render
+from smartgw_hosts.tasks import Tasks
 from tests.support.problems.reported_errors import problem_lines
 from tests.support.processes.servers import WAIT_TIMEOUT
 from tests.support.services.directory_server import (
@@ -41,9 +42,10 @@ async def running_follower(
     follower = DirectoryFollower(
         "c1", cluster_key(1), PeersConfig.model_validate(values), views.append, saved_file
     )
-    await follower.start()
     try:
-        yield follower
+        async with Tasks() as tasks:
+            await follower.start(tasks)
+            yield follower
     finally:
         await follower.stop()
 
@@ -223,10 +225,8 @@ async def test_a_failing_callback_does_not_stop_polling() -> None:
         server.response = http_response(list_text("c1", "c2"))
         peers = PeersConfig(validators=(server.url,), poll_interval=0.05)
         follower = DirectoryFollower("c1", cluster_key(1), peers, receive)
-        await follower.start()
-        try:
+        async with Tasks() as tasks:
+            await follower.start(tasks)
             server.response = http_response(list_text("c1", "c3"))
             await until(lambda: len(calls) == 2)
             assert list(calls[1].peers) == ["c3"]
-        finally:
-            await follower.stop()

@@ -309,12 +309,16 @@ async def test_a_frozen_nats_server_demotes_no_host(ping_timeout: float) -> None
         harness.publish(SimulatedHost())
         await harness.until(lambda: harness.state() == HostState.HEALTHY)
         await harness.advance(1)
-        await harness.until(lambda: not harness.listener._probes)  # the first ping has completed
+        await harness.until(
+            lambda: not harness.listener._tasks.running("discovery probe")
+        )  # the first ping has completed
         server.freeze()
-        await harness.advance_until(lambda: harness.listener._probes)  # the lease is due
+        await harness.advance_until(
+            lambda: harness.listener._tasks.running("discovery probe")
+        )  # the lease is due
         await asyncio.sleep(1.2 * SLOW_PING_SECONDS)
         server.thaw()
-        await harness.until(lambda: not harness.listener._probes)
+        await harness.until(lambda: not harness.listener._tasks.running("discovery probe"))
         await harness.advance(2)
         assert harness.state() == HostState.HEALTHY
         await harness.advance_until(lambda: harness.state() == HostState.UNHEALTHY)
