@@ -13,7 +13,6 @@ so for the API.
 
 import asyncio
 import contextlib
-import logging
 import random
 import time
 from collections.abc import Collection, Iterable, Iterator, Sequence
@@ -51,8 +50,6 @@ _FILE_NAME: Final = "changes.missed"
 _NOTHING: Final = MissedChanges()
 _OUTAGES: Final = (NATS_DOWN.id, CHANGES_BLOCKED.id, BUCKET_LOST.id, outage_key("")[0])
 """The problems that `smartgw status` may show as the root cause of a state that is aging."""
-
-_log = logging.getLogger(__name__)
 
 
 class StalenessWatcher:

@@ -7,7 +7,6 @@ idle connection from the address with the most slots.
 """
 
 import asyncio
-import logging
 import socket
 import time
 from collections import Counter
@@ -115,8 +114,6 @@ LEAVE_DELAY_SECONDS: Final = 0.5
 BACKLOG: Final = 1024
 FIRST_CHECK_TIMEOUT: Final = 0.5
 """How long startup waits for the first check of the app."""
-
-_log = logging.getLogger(__name__)
 
 
 class Sidecar:

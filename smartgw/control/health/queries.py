@@ -7,7 +7,6 @@ permissions. Like reports, they are signed with the key of the sender's cluster.
 import asyncio
 import contextlib
 import json
-import logging
 import secrets
 import zlib
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
@@ -40,8 +39,6 @@ _QUERY: Final = b"?"
 _ANSWER: Final = b"="
 _ID_BYTES: Final = 16
 _HEADER_BYTES: Final = 1 + _ID_BYTES
-
-_log = logging.getLogger(__name__)
 
 
 class GatewayQuery(ReportModel):

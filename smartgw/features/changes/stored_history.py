@@ -9,6 +9,7 @@ import contextlib
 import logging
 import time
 from collections import deque
+from functools import partial
 from typing import Final
 
 from pydantic import ValidationError
@@ -25,7 +26,7 @@ from smartgw.state.keyvalue import KeyValue
 from smartgw.state.store import JetStreamStore
 from smartgw_hosts.nats_client.client import NatsUnavailable
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
-from smartgw_hosts.tasks import cancel_and_wait
+from smartgw_hosts.tasks import Tasks
 
 _PREFIX: Final = f"{BucketKind.USAGE.transient}.change."
 _REMOVAL: Final = jetstream.put_headers(jetstream.DELETION, jetstream.ROLLUP, {"Nats-TTL": "1s"})
@@ -65,24 +66,25 @@ class StoredHistory:
         self._read_at = float("-inf")
         self._reader: asyncio.Task[None] | None = None
         self._writer: asyncio.Task[None] | None = None
-        self._trimmer: asyncio.Task[None] | None = None
+        self._tasks = Tasks()
         self._warn = RateLimitedLogger(60.0, _log)
 
     def save(self, change: ReportedChange) -> None:
         """Store a change of this gateway in the background."""
         if self._store is not None:
             self._unsaved.append(change)
-            if _is_idle(self._writer):
-                self._writer = asyncio.create_task(self._write(self._store), name="history")
+            if not self._tasks.running("history writer"):
+                write = partial(self._write, self._store)
+                self._writer = self._tasks.supervise(write, name="history writer")
 
     async def load(self) -> None:
         """Read the changes that this gateway has not been told about, if NATS is available."""
         store, now = self._store, time.monotonic()
         if store is None or store.age != 0:
             return
-        if _is_idle(self._reader) and now > self._read_at + _REFRESH_SECONDS:
+        if not self._tasks.running("history reader") and now > self._read_at + _REFRESH_SECONDS:
             self._read_at = now
-            self._reader = asyncio.create_task(self._read(store), name="past changes")
+            self._reader = self._tasks.once(self._read(store), name="history reader")
         # All requests share the deadline, so that a slow read does not delay each poll.
         remaining = self._read_at + _LOAD_TIMEOUT - now
         if self._reader is not None and remaining > 0:
@@ -92,7 +94,7 @@ class StoredHistory:
         """Store the last changes, and stop."""
         if self._writer is not None and self._store is not None and self._store.live:
             await asyncio.wait((self._writer,), timeout=_FLUSH_TIMEOUT)
-        await cancel_and_wait(*filter(None, (self._writer, self._trimmer, self._reader)))
+        await self._tasks.stop()
 
     def _bucket(self, store: JetStreamStore) -> KeyValue:
         name = BucketKind.USAGE.bucket(self._config.bucket)
@@ -119,8 +121,8 @@ class StoredHistory:
                 self._unsaved.popleft()
             if self._writes % _WRITES_PER_TRIM == 0:
                 self._is_trim_due = True
-                if _is_idle(self._trimmer):
-                    self._trimmer = asyncio.create_task(self._trim(bucket), name="trim history")
+                if not self._tasks.running("history trim"):
+                    self._tasks.once(self._trim(bucket), name="history trim")
             self._writes += 1
 
     async def _trim(self, bucket: KeyValue) -> None:
@@ -161,7 +163,3 @@ class StoredHistory:
 
     def _has(self, key: str) -> bool:
         return self.log.has(key.removeprefix(_PREFIX))
-
-
-def _is_idle(task: asyncio.Task[None] | None) -> bool:
-    return task is None or task.done()

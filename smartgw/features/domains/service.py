@@ -54,7 +54,6 @@ from smartgw.state.interface import (
     StateUnavailable,
 )
 from smartgw_dns.public_suffixes import is_public_suffix
-from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.tasks import Tasks, wait_at_most
 
 MAX_CONCURRENT_CHECKS: Final = 32
@@ -149,7 +148,6 @@ class DomainWatcher:
         self._running: set[str] = set()
         self._wake = asyncio.Event()
         self._tasks = Tasks()
-        self._log_limited = RateLimitedLogger(60.0, _log)
 
     def status(self) -> dict[str, Any]:
         """Return the domains section of the status. `missing` counts domains not yet served."""

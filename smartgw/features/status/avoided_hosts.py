@@ -1,6 +1,5 @@
 """Names the hosts and upstream URLs that any worker of any gateway avoids, and warns about them."""
 
-import logging
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -56,8 +55,6 @@ _MESSAGES: Final[dict[str, str]] = {
     HostFault.ABANDONED: "clients give up waiting",
     HostFault.SLOW: "slow responses",
 }
-
-_log = logging.getLogger(__name__)
 
 
 class _Episode(NamedTuple):

@@ -63,11 +63,10 @@ class StatusFeature(Feature, Statuses):
         self.hostnames.load()
 
     async def start(self) -> None:
-        self.apps.start()
+        self.apps.start(self.tasks)
         self._avoided.start(self.tasks)
 
     async def stop(self) -> None:
-        await self.apps.stop()
         self.hostnames.stop()
 
     async def check(self, now: float) -> Sequence[Finding]:

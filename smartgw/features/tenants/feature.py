@@ -1,6 +1,5 @@
 """Connects the tenants feature to the gateway."""
 
-import asyncio
 import time
 from collections.abc import Callable, Iterable, Sequence
 from itertools import islice
@@ -34,7 +33,6 @@ from smartgw.state.interface import Intent, PreparationStep
 from smartgw.state.kinds import Record, kind_at
 from smartgw.telemetry.problem import Finding
 from smartgw.transport.memory_limit import memory_limit
-from smartgw_hosts.tasks import cancel_and_wait
 
 _STEPS_AT_ONCE: Final = 64
 """The ledger takes in up to this many changed records without a background task."""
@@ -101,7 +99,6 @@ class TenantsFeature(Feature):
         self._capacity = memory_limit(settings).config_bytes(settings.processes.workers)
         self._size_finding: tuple[int, Finding | None] = 0, None
         context.heartbeat.reporters.append(lambda: {"config_capacity": self._capacity})
-        self._counting: asyncio.Task[None] | None = None
         self.admission = TenantAdmission(
             lambda: context.store,
             gateway_tenants=lambda caller: context.extensions.remote_gateways.tenants_of(caller),
@@ -128,7 +125,7 @@ class TenantsFeature(Feature):
         if (store := self.context.store) is None or self._is_counting:
             return
         if len([*islice(self.ledger.catch_up(store.state), _STEPS_AT_ONCE)]) == _STEPS_AT_ONCE:
-            self._counting = asyncio.create_task(self._count(), name="quota ledger")
+            self.tasks.supervise(self._count, name="quota ledger")
 
     def findings(self) -> Iterable[Finding]:
         used = self.ledger.total_memory
@@ -146,12 +143,9 @@ class TenantsFeature(Feature):
         )
         return min((Capacity(self._capacity, heartbeat.name), *others))
 
-    async def stop(self) -> None:
-        await cancel_and_wait(self._counting)
-
     @property
     def _is_counting(self) -> bool:
-        return self._counting is not None and not self._counting.done()
+        return self.tasks.running("quota ledger") > 0
 
     async def _count(self) -> None:
         """Bring the ledger up to date in slices, including the changes that arrive meanwhile."""

@@ -18,7 +18,7 @@ from smartgw.features.tenants.former import Deletions
 from smartgw.features.traffic.recorder import Recorder
 from smartgw.state.config_state import ConfigState, StateDiff
 from smartgw.telemetry.traffic_counts import TrafficCounts
-from smartgw_hosts.tasks import cancel_and_wait
+from smartgw_hosts.tasks import Tasks
 
 FILE_NAME: Final = "traffic.history"
 SAVE_SECONDS: Final = 60.0
@@ -48,7 +48,7 @@ class TrafficRecording:
         self._pending: deque[tuple[TrafficCounts, float]] = deque(maxlen=_MAX_PENDING)
         self._arrived = asyncio.Event()
         self._lock = asyncio.Lock()
-        self._task: asyncio.Task[None] | None = None
+        self._tasks = Tasks()
         self._deletions = Deletions(context)
         self._file_time = context.started_at
         """The Unix time up to which the loaded history reflects deletions."""
@@ -58,15 +58,14 @@ class TrafficRecording:
 
     def start(self) -> None:
         """Start recording in the background."""
-        self._task = asyncio.create_task(self._run(), name="traffic history")
+        self._tasks.when(self._arrived, self._take_arrived, name="traffic history")
 
     async def stop(self) -> None:
         """Stop recording, and save the history for the next process."""
         async with self._lock:
-            task = self._task
-            self._task = None
-            await cancel_and_wait(task)
-            if task is not None and self._is_loaded and self._path is not None:
+            was_running = self._tasks.running("traffic history")
+            await self._tasks.stop()
+            if was_running and self._is_loaded and self._path is not None:
                 await self._context.monitor.flush()
                 await self._record()
                 await self._forget_deleted()
@@ -81,16 +80,10 @@ class TrafficRecording:
         self._pending.append((counts, time.time()))
         self._arrived.set()
 
-    async def _run(self) -> None:
-        while True:
-            await self._arrived.wait()
-            self._arrived.clear()
-            if self._is_loaded or self._context.heartbeat.reporting:
-                async with self._lock:
-                    try:
-                        await self._update()
-                    except Exception:
-                        _log.exception("failed to update the traffic history")
+    async def _take_arrived(self) -> None:
+        if self._is_loaded or self._context.heartbeat.reporting:
+            async with self._lock:
+                await self._update()
 
     async def _update(self) -> None:
         if not self._is_loaded:

@@ -1,7 +1,6 @@
 """Elects the gateway that observes the event sources and runs the outbox of each webhook."""
 
 import asyncio
-import logging
 import time
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
@@ -34,8 +33,6 @@ _PROBLEM_SECONDS: Final = 30.0
 
 _Snapshot = dict[EventSource, dict[str, Observation]]
 """What one audience can see, by source and subject."""
-
-_log = logging.getLogger(__name__)
 
 
 def with_changes(

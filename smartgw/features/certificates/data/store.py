@@ -4,7 +4,6 @@ This module is imported only when `listen.https` is set, because its libraries u
 """
 
 import asyncio
-import logging
 from collections.abc import Iterable, Iterator, Mapping
 from functools import partial
 from pathlib import Path
@@ -31,8 +30,6 @@ from smartgw_hosts.pinned_tls import HOST_PROTOCOL
 from smartgw_hosts.tasks import Tasks
 from smartgw_hosts.ticks import next_tick
 lazy from smartgw.features.certificates.data.cache import CertificateCache
-
-_log = logging.getLogger(__name__)
 
 
 class Https(Extension):

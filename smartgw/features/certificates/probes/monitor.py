@@ -7,7 +7,6 @@ gateway with a different result then repeats its own probe. The schedule uses mo
 import asyncio
 import contextlib
 import json
-import logging
 import time
 from collections import deque
 from collections.abc import Callable, Mapping
@@ -32,8 +31,6 @@ _SAVE_SECONDS_PER_NAME: Final = 0.005
 """The pause after a save grows with the file, so that saving takes a constant share of the CPU."""
 _ANNOUNCE_SECONDS: Final = 3.0
 """How long heartbeats list a changed result."""
-
-_log = logging.getLogger(__name__)
 
 
 class ProbeMonitor:

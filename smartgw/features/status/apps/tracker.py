@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import logging
 import shlex
 import time
 from collections import Counter, defaultdict
@@ -42,8 +41,7 @@ from smartgw.state.config_state import ConfigState, StateDiff
 from smartgw.state.lookups import BY_TENANT
 from smartgw.telemetry.metrics import Family, by_label
 from smartgw.telemetry.problem import Finding
-from smartgw_hosts.tasks import BackgroundService
-from smartgw_hosts.ticks import repeat
+from smartgw_hosts.tasks import Tasks
 
 _REFRESH_SECONDS: Final = 1.0
 _MAX_INLINE_RULES_BYTES: Final = 8_192
@@ -53,8 +51,6 @@ _MAX_INLINE_UPDATES: Final = 20
 _RESUME_SECONDS: Final = 90.0
 """How long after a restart an outage may be found to have continued."""
 _WORST_FIRST: Final = (LiveState.DOWN, LiveState.READ_ONLY, LiveState.DEGRADED, LiveState.PENDING)
-
-_log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,7 +70,7 @@ class _Routing:
                     yield target.key
 
 
-class AppStatuses(BackgroundService):
+class AppStatuses:
     """The status of each app.
 
     Attributes:
@@ -129,14 +125,11 @@ class AppStatuses(BackgroundService):
         self._resume_until = 0.0
         context.monitor.app_checks.append(self.impaired)
 
-    def start(self) -> None:
+    def start(self, tasks: Tasks) -> None:
         """Start following hosts and clusters."""
         self._upstreams.serve()
         self._context.monitor.on_traffic.append(self._outcomes.record)
-        self._task = asyncio.create_task(
-            repeat(self._refresh, _REFRESH_SECONDS, _log, "failed to update the status of apps"),
-            name="app statuses",
-        )
+        tasks.every(_REFRESH_SECONDS, self._refresh, name="app statuses")
 
     def apply(self, state: ConfigState, diff: StateDiff) -> None:
         """Apply a change of the shared state."""
