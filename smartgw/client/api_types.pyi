@@ -1058,13 +1058,14 @@ class ListenerResource(TypedDict):
 type LiveState = Literal["live", "degraded", "pending", "read_only", "down"]
 
 class LlmSpec(TypedDict):
-    output: NotRequired[int]
+    output: NotRequired[int | None]
     cap: NotRequired[Literal["max_tokens", "max_completion_tokens"]]
     bytes_per_token: NotRequired[float]
     weights: NotRequired[WeightsSpec]
     interrupted: NotRequired[Literal["reservation", "estimate"]]
     model: NotRequired[str | None]
     paths: NotRequired[dict[str, int]]
+    tools: NotRequired[list[str]]
     prices: NotRequired[dict[str, PriceSpec]]
 
 class MachineRemoval(TypedDict):
@@ -1210,6 +1211,7 @@ class PolicySummary(TypedDict):
 class PriceSpec(TypedDict):
     input: float
     cached: NotRequired[float | None]
+    cache_write: NotRequired[float | None]
     output: NotRequired[float]
 
 class ProbeTicketView(TypedDict):

@@ -125,22 +125,25 @@ class LlmConfig:
     """How model calls are parsed and priced.
 
     Attributes:
-        output: the output token limit to add to a call that has none.
+        output: the output token limit to add to a call that has none. If None, only a budget adds
+            a limit.
         cap: the request field that holds that limit.
         bytes_per_token: the ratio for estimating prompt tokens, in thousandths.
         interrupted: what an interrupted stream costs, "reservation" or "estimate".
         model: the model name to send to the host instead of the client's, or None.
         paths: the fixed cost in units by method and path, for paths outside the known formats.
+        tools: the provider's tools that callers with a limit may use despite their cost.
         prices: token prices for usage reports, sorted by model.
         explicit: the names of the settings that the app has set, which override those of a catalog.
     """
 
-    output: int = 4_096
+    output: int | None = None
     cap: str = "max_tokens"
     bytes_per_token: int = 2 * THOUSANDTHS
     weights: TokenWeights = TokenWeights()
     model: str | None = None
     paths: tuple[tuple[str, int], ...] = ()
+    tools: tuple[str, ...] = ()
     prices: tuple[ModelPrice, ...] = ()
     interrupted: str = "reservation"
     explicit: tuple[str, ...] = ()

@@ -163,8 +163,8 @@ ANY_MODEL: Final = "*"
 COST_SCALE: Final = 10**12
 """Costs are integers in this fraction of the currency unit, so that sums are exact."""
 
-ModelPrice = tuple[str, int, int, int]
-"""A model, and the cost of one input, cached input and output token in 1/`COST_SCALE`."""
+ModelPrice = tuple[str, int, int, int, int]
+"""A model, and the cost of one input, cached, cache-write and output token in 1/`COST_SCALE`."""
 
 
 def find_price(prices: tuple[ModelPrice, ...], model: str) -> ModelPrice | None:
@@ -173,7 +173,9 @@ def find_price(prices: tuple[ModelPrice, ...], model: str) -> ModelPrice | None:
     return prices[index] if index < len(prices) and prices[index][0] == model else None
 
 
-def cost_of(price: ModelPrice, *, prompt: int, cached: int, output: int) -> int:
-    """Return the cost of a call in 1/`COST_SCALE`. The `cached` tokens are part of `prompt`."""
-    _, input_price, cached_price, output_price = price
-    return (prompt - cached) * input_price + cached * cached_price + output * output_price
+def cost_of(price: ModelPrice, *, prompt: int, cached: int, cache_write: int, output: int) -> int:
+    """Return a call's cost in 1/`COST_SCALE`. `cached` and `cache_write` are parts of `prompt`."""
+    _, input_price, cached_price, write_price, output_price = price
+    uncached = prompt - cached - cache_write
+    input_cost = uncached * input_price + cached * cached_price + cache_write * write_price
+    return input_cost + output * output_price

@@ -60,7 +60,7 @@ class CallReport:
         configured: the name comes from the app's record, not only from the client.
         counted: this gateway counts the call. Of a forwarded call, only one gateway does.
         cost: in 1/`COST_SCALE` of the currency unit.
-        estimated: the host generated a response but reported no usage, so `cost` is an estimate.
+        estimated: the reported usage does not cover the call, so `cost` is an estimate.
         operation: the name of the call's format. Empty if the metrics do not cover the call.
         deployment: the id of the deployment that got the last attempt, empty without a catalog.
         error: why the call failed, from a fixed set of values. Empty if it succeeded.

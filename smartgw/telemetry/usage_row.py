@@ -36,7 +36,7 @@ class UsageSums:
 
     Attributes:
         cached: the input tokens that were read from a cache, which are included in `input`.
-        estimated: calls whose cost is an estimate because the host reported no usage.
+        estimated: calls whose cost is an estimate because the reported usage does not cover it.
         cost: in 1/`COST_SCALE` of the currency unit.
         bytes_received, bytes_sent: the body bytes from and to clients.
         failures: the `calls` that got a server error from a gateway instead of the app's response.

@@ -51,6 +51,7 @@ MODULES = (
     "smartgw.features.models.data.field_reader",
     "smartgw.features.models.data.model_router",
     "smartgw.features.models.data.output_counter",
+    "smartgw.features.models.data.token_counts",
     "smartgw.features.models.data.usage",
     "smartgw.transport.upstream.peer_pool",
     "smartgw.telemetry.traffic_counts",

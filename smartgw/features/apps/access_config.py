@@ -111,14 +111,21 @@ class PriceSpec(Model):
         examples=[0.075],
         description="The price of cached input. If null, `input` applies.",
     )
+    cache_write: _Price | None = Field(
+        default=None,
+        examples=[0.1875],
+        description="The price of input that is written to the cache. If null, `input` applies.",
+    )
     output: _Price = Field(default=0, examples=[0.6])
 
 
 class LlmSpec(Model):
     """How calls to an app that uses the `llm` protocol are parsed and priced."""
 
-    output: _Tokens = Field(
-        default=4096, description="The output token cap for calls that do not set one."
+    output: _Tokens | None = Field(
+        default=None,
+        description="The output token cap for calls that do not set one. If null, only calls with "
+        "a budget get a cap, of 4,096 to 32,768 tokens depending on the budget's size.",
     )
     cap: _CapField = Field(
         default="max_tokens", description="The request field that carries the output token limit."
@@ -140,6 +147,13 @@ class LlmSpec(Model):
         max_length=100,
         examples=[{"POST /v1/audio/speech": 500}],
         description="Fixed cost per call in units, by method and path.",
+    )
+    tools: list[_Name] = Field(
+        default=[],
+        max_length=100,
+        examples=[["code_execution"]],
+        description="Tools of the provider that callers with a budget or a model limit may use, "
+        "although the gateway cannot count what they cost.",
     )
     prices: dict[_Name, PriceSpec] = Field(
         default={},
@@ -365,6 +379,7 @@ def _parse_llm(spec: LlmSpec | DeploymentLlmSpec) -> dict[str, Any]:
                 '/v1/audio/speech"'
             )
         settings["paths"] = tuple(sorted(spec.paths.items()))
+        settings["tools"] = tuple(sorted({check_printable("llm", name) for name in spec.tools}))
     if spec.weights is not None:
         settings["weights"] = TokenWeights(*(_thousandths(weight) for _, weight in spec.weights))
     if spec.model is not None:
@@ -380,6 +395,9 @@ def _write_llm(llm: LlmConfig) -> dict[str, Any]:
         model: dict(zip(PriceSpec.model_fields, (n / _MILLIONTHS for n in amounts), strict=True))
         for model, *amounts in llm.prices
     }
+    for price in prices.values():
+        if price["cache_write"] == price["input"]:
+            del price["cache_write"]  # gateways of version 0.2 cannot read a record that has it
     settings = {
         "output": llm.output,
         "cap": llm.cap,
@@ -390,6 +408,7 @@ def _write_llm(llm: LlmConfig) -> dict[str, Any]:
         "interrupted": llm.interrupted,
         "model": llm.model,
         "paths": dict(llm.paths),
+        "tools": list(llm.tools),
         "prices": prices,
     }
     return {name: value for name, value in settings.items() if name in llm.explicit}
@@ -425,6 +444,7 @@ def _parse_price(model: str, price: PriceSpec) -> ModelPrice:
         check_text("llm: prices: the model name", model),
         millionths("input", price.input),
         millionths("cached", price.input if price.cached is None else price.cached),
+        millionths("cache_write", price.input if price.cache_write is None else price.cache_write),
         millionths("output", price.output),
     )
 

@@ -241,6 +241,8 @@ def _check_catalog(
         raise _platform_only_error(app_id, "change llm.prices")
     if dict(new_llm.paths).keys() - dict(old_llm.paths).keys():
         raise _platform_only_error(app_id, "add to llm.paths")
+    if set(new_llm.tools) - set(old_llm.tools):
+        raise _platform_only_error(app_id, "add to llm.tools")
     if action := _discount(old_llm, new_llm):
         raise _platform_only_error(app_id, action)
     if _app_budget(new) > _app_budget(old):

@@ -60,7 +60,7 @@ class AttemptFailure(Enum):
     MODEL_FAILED = auto()
     """A model server declined the call, or dropped it."""
     CAP_REFUSED = auto()
-    """A model server refused the output cap that the gateway added."""
+    """A model server refused the output cap that the gateway added, and so stored nothing."""
 
 
 class RetryRule(NamedTuple):
@@ -93,7 +93,7 @@ RULES: Final = {
     # `RetryPlan.next` charges the budget when it has found another cluster.
     AttemptFailure.CLUSTER_FAILED: RetryRule((RequestKind.READ,)),
     AttemptFailure.MODEL_FAILED: RetryRule((RequestKind.REPEATABLE,), budgeted=True),
-    AttemptFailure.CAP_REFUSED: RetryRule((RequestKind.REPEATABLE,)),
+    AttemptFailure.CAP_REFUSED: RetryRule(_ALL),
 }
 
 

@@ -91,6 +91,7 @@ LLM_OPTIONS: dict[str, tuple[list[str], object]] = {
     "output": (["512"], 512),
     "cap": (["max_completion_tokens"], "max_completion_tokens"),
     "bytes_per_token": (["2.5"], 2.5),
+    "tools": (["file_search", "advisor"], ["advisor", "file_search"]),
     "weights": (["cached=0.1", "output=4"], {"input": 1, "cached": 0.1, "output": 4}),
     "interrupted": (["estimate"], "estimate"),
     "model": (["org/name"], "org/name"),
@@ -126,7 +127,7 @@ async def test_every_llm_setting_has_an_option(run: Run, command: str) -> None:
         expected[name] = stored
         assert await settings_after(flag, *values) == expected
         removal = flag.replace("--", "--remove-")
-        resets += [removal, *stored] if isinstance(stored, dict) else [flag, "default"]
+        resets += [removal, *stored] if isinstance(stored, dict | list) else [flag, "default"]
     assert await settings_after(*resets) == defaults
 
 

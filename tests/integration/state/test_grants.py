@@ -100,6 +100,7 @@ async def test_a_tenant_cannot_widen_a_grant_on_shared_hosts(writes: TenantWrite
         (catalog(("parrot", "for-acme", "b1")), "unknown_app"),
         (catalog(GRANT, model="mirror"), "not_allowed"),
         (catalog(GRANT, paths={"POST /admin": 1}), "not_allowed"),
+        (catalog(GRANT, tools=["code_interpreter"]), "not_allowed"),
         ({"rules": {"chat": REWRITE}}, "not_allowed"),
         ({"rules": {"chat": STRIP}}, "not_allowed"),
         ({"rules": {"chat": HEADERS}}, OK),

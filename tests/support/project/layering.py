@@ -111,7 +111,8 @@ PURE = _patterns("""
     smartgw.features.certificates.data: probe_nonce records source_plan validity
     smartgw.features.hosts.api: models
     smartgw.features.models.data: body_reader call call_reports caller_budgets cap_refusal
-        decompression interruption json_strings key_mask ollama
+        call_limits decompression interruption json_strings key_mask ollama provider_fields
+        token_counts
         event_stream fallback field_reader held_body layouts model_list operations output_counter
         plan requested_model response_ids salts usage
     smartgw.features.rollouts.data: traffic

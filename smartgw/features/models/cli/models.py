@@ -357,6 +357,13 @@ LLM_OPTIONS = (
         "OPERATION=UNITS",
         "additional operations with a fixed cost, such as 'POST /v1/audio/speech=500'",
     ),
+    Option(
+        "llm.tools",
+        "TOOL",
+        "tools of the provider that callers with a budget or a model limit may use, such as "
+        "code_execution",
+        nargs="+",
+    ),
     _llm_pairs(
         "prices",
         "MODEL:KIND=AMOUNT",
@@ -389,7 +396,8 @@ _MODEL_OPTIONS = (
         action="extend",
         metavar="KIND=AMOUNT",
         type=argument_type(_named_number),
-        help="price per million input, cached and output tokens; see also --remove-llm-prices",
+        help="price per million tokens of each kind: input, cached, cache_write and output; "
+        "see also --remove-llm-prices",
     ),
     argument("--force", action="store_true", help="let anyone spend a provider's key"),
 )

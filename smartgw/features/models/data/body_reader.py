@@ -1,6 +1,6 @@
 """Parses a call's JSON body incrementally and estimates its prompt size.
 
-Only field names and media IDs are retained, so CPU and memory use do not depend on how the body is
+Only field names and mentions are retained, so CPU and memory use do not depend on how the body is
 split into chunks. A parser for whole documents gives no offsets, cannot pause, and builds a tree
 that can take 30 times the body's size. This one creates almost no objects for a message: it
 measures strings in place, reuses its containers, and looks up what each field name means.
@@ -24,12 +24,21 @@ from smartgw.features.models.data.field_reader import (
 from smartgw.features.models.data.json_strings import LONGEST_ESCAPE, measure, unescape
 from smartgw.features.models.data.layouts import (
     BARE_FILE,
+    COMPARED_ID,
     FILE_TYPES,
+    ITEM,
+    ITEM_ID,
+    MEDIA_ID,
+    MODEL_NAME,
     PLAIN,
     ROUTING,
+    STORED_ID,
+    STORED_ITEM_ID,
     BodyField,
     BodyLayout,
 )
+from smartgw.features.models.data.provider_fields import CLIENT_TOOLS, tool_name
+from smartgw.features.models.data.response_ids import SIGNED_ITEM_MARK
 from smartgw.routing.access_config import LlmConfig
 
 MAX_DEPTH: Final = 512
@@ -38,11 +47,15 @@ MAX_NAMES: Final = 100_000
 _NAME_BYTES: Final = 256
 """Upper bound on the memory overhead of one stored field name."""
 MAX_TEXT: Final = 4_096
-"""Maximum length of a field name or a media ID in bytes."""
+"""Maximum length of a field name or a mention in bytes."""
 MAX_MEDIA_IDS: Final = 1_000
 """Maximum number of media IDs that the gateway replaces in one call."""
-_MEDIA_ID_BYTES: Final = 512
-"""Upper bound on the memory overhead of one stored media ID and its replacement."""
+MAX_MENTIONS: Final = 10_000
+"""Maximum number of other mentions in one call. A long conversation has one for each item."""
+_MENTION_BYTES: Final = 512
+"""Upper bound on the memory overhead of one stored mention and its replacement."""
+_MAX_TOOL_TYPES: Final = 256
+"""Maximum number of different provider tools in one call."""
 MAX_SCALAR: Final = 1_000
 """Maximum number of digits in a number."""
 TEMPLATE_TOKENS: Final = 64
@@ -62,6 +75,7 @@ _NUMBER = rb"-?+(?:0|[1-9][0-9]*+)(?>\.[0-9]++)?+(?>[eE][-+]?+[0-9]++)?+"
 _SCALAR: Final = re.compile(_NUMBER + rb"|true|false|null")
 _NUMBERS: Final = re.compile(rb"(?>(?:0|[1-9][0-9]{0,18}+)[ \t\n\r]*+,[ \t\n\r]*+)++")
 _SURROGATE: Final = re.compile(rb"\\u[dD][89a-fA-F][0-9a-fA-F]{2}")
+_UNPAIRED_SURROGATE: Final = "the body has an unpaired UTF-16 surrogate"
 _MAX_WORD: Final = 64
 """Longer than any `type` that the gateway looks for."""
 _BASE64: Final = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/="
@@ -89,15 +103,17 @@ class BadCall(ValueError):
         self.pointer = pointer
 
 
-class MediaId(NamedTuple):
-    """The `uuid` of a content part, which vLLM uses as the key of a cache that all callers share.
+class Mention(NamedTuple):
+    """A value that names something outside of the call.
 
     Attributes:
-        field: the top-level field that contains the part.
+        kind: what it names, such as `layouts.MODEL_NAME`.
+        field: the top-level field that contains the value.
         start, end: the offsets of the string in the body, including its quotes.
         text: the unescaped string.
     """
 
+    kind: int
     field: str
     start: int
     end: int
@@ -118,6 +134,7 @@ class _Container:
         kind: the value of the object's `type` field.
         is_file: whether the object is or refers to a file.
         has_id, has_content: whether an input item has a non-null value for these fields.
+        signed_id: an input item's `id`, if a gateway has issued it.
         data: bytes of file data by field, or None if there is no file data.
         name_memory: the bytes that the characters of `names` take, beyond their size in the body.
         lists_parts: whether this is an array of content parts.
@@ -140,6 +157,7 @@ class _Container:
         "lists_parts",
         "name_memory",
         "names",
+        "signed_id",
     )
 
     def __init__(self) -> None:
@@ -157,6 +175,7 @@ class _Container:
         self.is_file = False
         self.has_id = False
         self.has_content = False
+        self.signed_id: Mention | None = None
         self.data: dict[str, int] | None = None
         self.lists_parts = False
         self.at_media_id = False
@@ -199,7 +218,9 @@ class BodyReader:
         digits: the digits in `text`, except in names.
         numbers: the count of numbers in arrays, which are token IDs.
         files: the number of objects that contain a file.
-        has_item_reference: whether an input item refers to an item stored on the host.
+        has_unsigned_reference: whether an input item refers to a stored item by the host's own ID.
+        mentions: the models and the IDs of stored state, except the top-level `model`.
+        tools: the tools that the provider runs, each with the top-level field that defines it.
         entries: the number of strings, arrays and objects in each top-level array.
         media_ids: the media IDs, in order.
         media_id_error: why `media_ids` is incomplete, or empty.
@@ -218,7 +239,7 @@ class BodyReader:
         "_is_data_url",
         "_length",
         "_letters",
-        "_media_id_memory",
+        "_mention_memory",
         "_name_memory",
         "_names",
         "_objects",
@@ -231,13 +252,15 @@ class BodyReader:
         "end",
         "entries",
         "files",
-        "has_item_reference",
+        "has_unsigned_reference",
         "media_id_error",
         "media_ids",
+        "mentions",
         "numbers",
         "prose",
         "spans",
         "text",
+        "tools",
         "values",
     )
 
@@ -252,10 +275,12 @@ class BodyReader:
         self.digits = 0
         self.numbers = 0
         self.files = 0
-        self.has_item_reference = False
-        self.media_ids: list[MediaId] = []
+        self.has_unsigned_reference = False
+        self.media_ids: list[Mention] = []
         self.media_id_error = ""
-        self._media_id_memory = 0
+        self.mentions: list[Mention] = []
+        self.tools: dict[str, str] = {}
+        self._mention_memory = 0
         self._rest = b""  # the start of a character, an escape or a scalar that the next chunk ends
         self._chunk_start = 0  # the offset of the current chunk in the body
         self._expects = _VALUE
@@ -280,9 +305,9 @@ class BodyReader:
 
     @property
     def memory(self) -> int:
-        """The current memory overhead of stored field names and media IDs, in bytes."""
+        """The current memory overhead of stored field names and mentions, in bytes."""
         names = _NAME_BYTES * max(self._names, len(self.spans)) + self._name_memory
-        return names + self._media_id_memory
+        return names + self._mention_memory
 
     def prompt(self, terms: LlmConfig) -> int:
         """Return an upper bound on the prompt's tokens, based on its size."""
@@ -315,6 +340,8 @@ class BodyReader:
 
     def finish(self) -> None:
         """Check that the body is complete. Raises BadCall."""
+        if _SURROGATE.match(self._rest):
+            raise BadCall(_UNPAIRED_SURROGATE)
         if self._expects != _DONE or self._rest:
             raise BadCall("the body is not a complete JSON object")
 
@@ -389,6 +416,8 @@ class BodyReader:
             raise BadCall("the body must be a JSON object")
         if outer.at_media_id:
             self._add_media_id(None)
+        if outer.child.mention:
+            self._require_string()
         self._depth += 1
         if self._depth == len(self._containers):
             self._containers.append(_Container())
@@ -413,6 +442,10 @@ class BodyReader:
         self._depth -= 1
         self._inner = self._containers[self._depth]
         if is_object:
+            if closed.layout.is_tool:
+                self._end_tool(closed)
+            elif closed.layout.is_item:
+                self._end_item(closed)
             self._objects -= 1
             self._names -= len(closed.names)
             closed.names.clear()
@@ -420,8 +453,6 @@ class BodyReader:
                 self._name_memory -= closed.name_memory
         if closed.is_file:
             self.files += 1
-        if closed.layout.is_item and closed.is_reference():
-            self.has_item_reference = True
         size = closed.file_bytes()
         closed.field = _NO_FIELD  # its name no longer counts as memory
         if not self._depth:
@@ -430,9 +461,30 @@ class BodyReader:
         elif size:
             self._inner.add_data(size)
 
+    def _end_tool(self, tool: _Container) -> None:
+        kind = tool.kind
+        if not kind and tool.names and "name" not in tool.names and "function" not in tool.names:
+            kind = min(tool.names)[:_MAX_WORD]  # as in Gemini's {"google_search": {}}
+        if not kind or kind in CLIENT_TOOLS:
+            return
+        name = tool_name(kind)
+        if name not in CLIENT_TOOLS:
+            self.tools[name] = self._field
+            if len(self.tools) > _MAX_TOOL_TYPES:
+                raise BadCall(f"the body has more than {_MAX_TOOL_TYPES} types of tools")
+
+    def _end_item(self, item: _Container) -> None:
+        found = item.signed_id
+        if found is not None:
+            kind = STORED_ITEM_ID if item.is_reference() else ITEM_ID
+            self._add_mention(Mention(kind, found.field, found.start, found.end, found.text))
+        elif item.is_reference():
+            self.has_unsigned_reference = True
+
     def _parse_scalar(self, chunk: bytes, offset: int) -> int:
         in_list = self._depth > 0 and not self._inner.is_object
-        if in_list and (number_run := _NUMBERS.match(chunk, offset)) is not None:
+        may_skip = in_list and not self._inner.child.mention
+        if may_skip and (number_run := _NUMBERS.match(chunk, offset)) is not None:
             # Fast path, because a prompt may contain thousands of token IDs.
             if self._expects == _AFTER_VALUE:
                 raise self._syntax_error(offset)
@@ -456,8 +508,24 @@ class BodyReader:
             self.text += end - offset
         if self._inner.at_media_id and chunk[offset:end] != b"null":
             self._add_media_id(None)
+        if self._inner.child.mention and chunk[offset:end] != b"null":
+            self._mention_scalar(chunk[offset:end], self._chunk_start + offset)
         self._end_value(end)
         return end
+
+    def _mention_scalar(self, text: bytes, start: int) -> None:
+        """Record a number that selects an adapter, as in llama.cpp, and not one such as a count."""
+        self._require_string()
+        inner = self._inner
+        is_id = inner.layout.mention == MODEL_NAME or inner.field.name.lower().endswith("id")
+        if inner.child.mention == MODEL_NAME and is_id and text[0] <= _LAST_DIGIT:
+            self._add_mention(Mention(MODEL_NAME, self._field, start, start + len(text), text))
+
+    def _require_string(self) -> None:
+        """Raise BadCall if the current value, which is no string, has to be a response's ID."""
+        inner = self._inner
+        if inner.child.mention in (STORED_ID, COMPARED_ID):
+            raise BadCall(f"`{inner.field.name[:64]}` must be a string", pointer_to(self._field))
 
     # ---- strings ----
 
@@ -481,7 +549,8 @@ class BodyReader:
         is_name = self._expects == _REST_OF_NAME
         inner = self._inner
         is_classified = not is_name and (self._counts_letters or inner.child.is_data)
-        if is_name or is_classified or inner.field.is_type or inner.at_media_id:
+        is_retained = is_name or inner.field.is_type or inner.at_media_id
+        if is_retained or is_classified or inner.child.mention:
             text = chunk[offset:end] if size == end - offset else unescape(chunk[offset:end])
             if not self._length:
                 self._prefix = text
@@ -509,7 +578,7 @@ class BodyReader:
         if is_short_escape and b'"' not in chunk[end:]:
             return
         if _SURROGATE.match(chunk, end):
-            raise BadCall("the body has an unpaired UTF-16 surrogate")
+            raise BadCall(_UNPAIRED_SURROGATE)
         raise self._syntax_error(end)
 
     def _classify(self, text: bytes) -> None:
@@ -536,10 +605,30 @@ class BodyReader:
             self.files += 1
         if inner.at_media_id:
             self._add_media_id(self._prefix, end)
+        elif inner.child.mention and self._length:
+            self._mention_string(end)
         if inner.field.is_type:
             inner.kind = self._prefix[:_MAX_WORD].decode("latin-1")
             inner.is_file = inner.is_file or inner.kind in FILE_TYPES
         self._end_value(end)
+
+    def _mention_string(self, end: int) -> None:
+        inner = self._inner
+        kind = inner.child.mention
+        if kind == ITEM_ID and SIGNED_ITEM_MARK not in self._prefix:
+            return
+        text = self._prefix[: MAX_TEXT + 1]
+        found = Mention(kind, self._field, self._string_start, self._chunk_start + end, text)
+        if inner.child is ITEM:
+            inner.signed_id = found  # the item's other fields decide whether it is a reference
+        else:
+            self._add_mention(found)
+
+    def _add_mention(self, found: Mention) -> None:
+        if len(self.mentions) == MAX_MENTIONS:
+            raise BadCall(f"the body names more than {MAX_MENTIONS:,} stored items and models")
+        self.mentions.append(found)
+        self._mention_memory += _MENTION_BYTES + len(found.text)
 
     def _add_media_id(self, text: bytes | None, end: int = 0) -> None:
         """Record the string that ends at `end`. `text` is None for a value of another type."""
@@ -550,9 +639,11 @@ class BodyReader:
         elif len(self.media_ids) == MAX_MEDIA_IDS:
             self.media_id_error = f"at most {MAX_MEDIA_IDS:,} content parts may have a `uuid`"
         else:
-            media_id = MediaId(self._field, self._string_start, self._chunk_start + end, text)
+            media_id = Mention(
+                MEDIA_ID, self._field, self._string_start, self._chunk_start + end, text
+            )
             self.media_ids.append(media_id)
-            self._media_id_memory += _MEDIA_ID_BYTES + len(text)
+            self._mention_memory += _MENTION_BYTES + len(text)
 
     def _end_name(self) -> None:
         """Begin a field. Raises BadCall if it is repeated or not allowed."""
@@ -564,7 +655,7 @@ class BodyReader:
         inner.names.add(field.name)
         if len(inner.names) == earlier_names:
             detail = f"the field `{field.name[:64]}` appears twice in one object"
-            raise BadCall(detail, _pointer(field.name, self._depth))
+            raise BadCall(detail, pointer_to(field.name, self._depth))
         self._names += 1
         if self._names > MAX_NAMES:
             raise BadCall(f"the body has more than {MAX_NAMES:,} fields")
@@ -592,9 +683,9 @@ class BodyReader:
             return routing_error(field.name, self._depth)
         if field.name != field.known_name:
             detail = f'the field "{field.known_name}" must be spelled exactly like this'
-            return BadCall(detail, _pointer(field.known_name, self._depth))
+            return BadCall(detail, pointer_to(field.known_name, self._depth))
         detail = f"`{field.name}` must be a top-level field, not in `{self._field}`"
-        return BadCall(detail, _pointer(self._field, 1))
+        return BadCall(detail, pointer_to(self._field))
 
     def _syntax_error(self, offset: int) -> BadCall:
         return BadCall(f"the body is not valid JSON at byte {self._chunk_start + offset}")
@@ -603,10 +694,10 @@ class BodyReader:
 def routing_error(name: str, depth: int = 1) -> BadCall:
     """Return the error for a field that would override the gateway's routing."""
     detail = f"remove `{name[:64]}`, which could select another model, server or account"
-    return BadCall(detail, _pointer(name, depth))
+    return BadCall(detail, pointer_to(name, depth))
 
 
-def _pointer(name: str, depth: int) -> str:
+def pointer_to(name: str, depth: int = 1) -> str:
     """Return the JSON pointer of a top-level field, or an empty string for a nested field."""
     if depth > 1:
         return ""

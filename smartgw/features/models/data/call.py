@@ -49,11 +49,12 @@ class MeteredCall(PricedCall):
         charged: the budgets that were charged, or None.
         charged_at: the time of the charge, in microseconds on the meter's clock.
         denied: `min_units` if a daily or monthly budget could not cover them, or else 0.
-        stored: the state of a Responses API call, or None for other calls.
+        stored: the state of a call that may store a response or refer to one, or None.
         usage: extracts usage from the host's response.
         model_list: filters the host's model list or model details.
         key_mask: hides a provider's key if the response quotes it.
         cache_salt: the salt for the body, or empty.
+        in_background: whether the server goes on working after the client has left.
         complete: whether the response has been received completely.
         settled: the final cost.
         model: the `model` field of the body as the client sent it, or empty.
@@ -75,6 +76,7 @@ class MeteredCall(PricedCall):
         "denied",
         "fallback",
         "format",
+        "in_background",
         "key_mask",
         "llm",
         "model",
@@ -112,6 +114,7 @@ class MeteredCall(PricedCall):
         self.charge_started = self.complete = False
         self.body: HeldBody | None = None
         self.body_replaced = False
+        self.in_background = False
         self.announced_bytes = self.buffered_bytes = 0
         self.plan: CallPlan | None = None
         self.renamed: str | None = None
@@ -148,6 +151,7 @@ class MeteredCall(PricedCall):
             units,
             input=tokens.input,
             cached=tokens.cached,
+            cache_write=tokens.cache_write,
             output=tokens.output,
             fallbacks=fallbacks,
         )

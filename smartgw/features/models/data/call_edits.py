@@ -75,18 +75,17 @@ def request_for_host(
 def _body_for_host(
     call: MeteredCall, planned: CallPlan | None, body: HeldBody, target: bytes
 ) -> list[bytes]:
-    changes: dict[str, object] = {} if call.stored is None else call.stored.body_changes
+    changes: dict[str, object] = {}
     without = ""
     if planned is not None:
         changes.update(planned.changes)
         without = planned.moved_from
-        if call.format is not None and call.format.name == "api/chat":
+        if call.format is not None and call.format.name == "api/chat" and planned.cap is not None:
             # Some versions of llama.cpp serve this path as an OpenAI call, and ignore `options`.
             changes["max_tokens"] = planned.cap
     elif call.renamed is not None:
-        if not changes:
-            return with_model(body, call.renamed, add=takes_model(target))
-        changes["model"] = call.renamed
+        continues = call.stored is not None and call.stored.home is not None
+        return with_model(body, call.renamed, add=continues or takes_model(target))
     return body.with_fields(changes, without=without)
 
 

@@ -8,7 +8,9 @@ from smartgw.features.models.data.body_reader import BadCall
 from smartgw.features.models.data.call import MeteredCall
 from smartgw.features.models.data.fallback import UNSERVED
 from smartgw.features.models.data.held_body import HeldBody
-from smartgw.features.models.data.usage import REFUSED, TokenCounts
+from smartgw.features.models.data.plan import TYPICAL_OUTPUT
+from smartgw.features.models.data.token_counts import TokenCounts
+from smartgw.features.models.data.usage import REFUSED
 from smartgw.routing.model_catalog import ANY_MODEL, cost_of, find_price
 from smartgw.telemetry.model_counts import CallReport
 from smartgw.telemetry.traffic_counts import OTHER
@@ -98,12 +100,17 @@ def report_call(
 
     reported = None if call.settled is None else call.settled.tokens
     refused = call.settled is REFUSED
-    report.estimated = accepted and reported is None and not refused
-    tokens = _estimate(call) if report.estimated else reported
+    is_unreported = accepted and reported is None and not refused
+    report.estimated = is_unreported or (call.settled is not None and call.settled.is_partial)
+    tokens = _estimate(call) if is_unreported else reported
     price = find_price(llm.prices, name) or find_price(llm.prices, ANY_MODEL)
     if price is not None and tokens is not None:
         report.cost = cost_of(
-            price, prompt=tokens.input, cached=tokens.cached, output=tokens.output
+            price,
+            prompt=tokens.input,
+            cached=tokens.cached,
+            cache_write=tokens.cache_write,
+            output=tokens.output,
         )
     if deployed is not None and call.fallback is not None and call.fallback.abandoned:
         tried = {attempt.deployment_id for attempt in call.fallback.abandoned}
@@ -162,8 +169,12 @@ def _estimate(call: MeteredCall) -> TokenCounts:
     if known is None:
         known = TokenCounts(input=0 if call.plan is None else call.plan.prompt, cached=0, output=0)
     output_tokens = 0 if usage is None or usage.output is None else usage.output.tokens
+    runs_on = call.in_background or (usage is not None and usage.runs_on)
+    if runs_on and call.plan is not None:
+        cap = TYPICAL_OUTPUT if call.plan.cap is None else call.plan.cap
+        output_tokens = max(output_tokens, cap * call.plan.answers)
     return TokenCounts(
-        input=known.input, cached=known.cached, output=max(known.output, output_tokens)
+        known.input, known.cached, max(known.output, output_tokens), known.cache_write
     )
 
 

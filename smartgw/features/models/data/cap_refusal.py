@@ -4,8 +4,7 @@ The gateway cannot tokenize a prompt, so only the server knows how much of the c
 corrected cap is never higher than the refused one, so the reservation remains an upper bound
 whatever the error message says.
 
-The reported limits are remembered, because a call that stores a response cannot be sent again, so
-its cap has to fit the first time. Other calls save a round trip.
+The reported limits are remembered, so that later calls save a round trip.
 """
 
 import re
@@ -20,8 +19,6 @@ STATUSES: Final = frozenset((400, 422))
 MAX_BYTES: Final = 4_096
 """Size of the largest error response that is inspected."""
 MAX_CORRECTIONS: Final = 5
-SHOULD_RETRY: Final = b"X-Should-Retry"
-"""The response header that tells the OpenAI and Anthropic SDKs whether to retry a call."""
 
 _NUMBER: Final = r"(\d{1,9})\b"
 _FIELD: Final = r"max_(?:completion_|output_|new_)?tokens"
@@ -100,7 +97,7 @@ def with_newer_field(plan: CallPlan) -> CallPlan:
 def plan_for_provider(plan: CallPlan, hostname: str) -> CallPlan:
     """Return a plan that leaves the client's cap in its field if the provider is OpenAI or Azure.
 
-    Their reasoning models refuse `max_tokens`, and a call that stores a response is sent only once.
+    Their reasoning models refuse `max_tokens`.
     """
     is_openai = f".{hostname}".endswith(_OPENAI_DOMAINS)
     return with_newer_field(plan) if is_openai and plan.moved_from else plan
@@ -161,93 +158,49 @@ class CapKey(NamedTuple):
     model: str
 
 
-@dataclass(frozen=True, slots=True)
-class KnownLimits:
-    """What the last rejection of a cap revealed.
-
-    Attributes:
-        reported: the limits in the server's errors.
-        fingerprint: identifies the rejected call if the gateway could not send it again.
-        cap: the corrected cap, for when the client repeats that call.
-        expires: monotonic time in seconds.
-    """
-
-    reported: ReportedLimits
-    fingerprint: int | None
-    cap: int
-    expires: float
-
-
 class CapLimits:
     """The limits that one process has learned. The oldest entries are evicted first."""
 
     def __init__(self) -> None:
-        self._known: dict[CapKey, KnownLimits] = {}
+        self._known: dict[CapKey, tuple[ReportedLimits, float]] = {}
 
-    def get(self, key: CapKey, now: float) -> KnownLimits | None:
-        known = self._known.get(key)
-        return known if known is not None and now < known.expires else None
+    def get(self, key: CapKey, now: float) -> ReportedLimits | None:
+        limits, expires = self._known.get(key, (None, now))
+        return limits if now < expires else None
 
-    def learn(
-        self,
-        key: CapKey,
-        reported: ReportedLimits,
-        *,
-        fingerprint: int | None,
-        cap: int,
-        now: float,
-    ) -> None:
+    def learn(self, key: CapKey, reported: ReportedLimits, now: float) -> None:
         """Merge the limits from an error response with those learned earlier."""
         before = self.get(key, now)
         if before is not None:
             reported = ReportedLimits(
-                context=reported.context or before.reported.context,
-                output=reported.output or before.reported.output,
-                newer_field=reported.newer_field or before.reported.newer_field,
+                context=reported.context or before.context,
+                output=reported.output or before.output,
+                newer_field=reported.newer_field or before.newer_field,
             )
         self._known.pop(key, None)
-        self._known[key] = KnownLimits(reported, fingerprint, cap, now + LIFETIME_SECONDS)
+        self._known[key] = reported, now + LIFETIME_SECONDS
         if len(self._known) > MAX_ENTRIES:
             del self._known[next(iter(self._known))]
 
 
 def fit_limits(
-    plan: CallPlan,
-    known: KnownLimits,
-    weights: TokenWeights,
-    *,
-    fingerprint: int | None,
-    has_history: bool,
-    is_chat: bool,
+    plan: CallPlan, reported: ReportedLimits, weights: TokenWeights, *, is_chat: bool
 ) -> CallPlan:
     """Return a plan whose cap the server is expected to accept. The cap is never raised.
 
     Args:
         plan: a plan whose cap the gateway has added or moved. A client's cap keeps its value.
-        fingerprint: identifies a call that is sent at most once, None for other calls.
-        has_history: the server adds earlier turns to the prompt.
         is_chat: the call's format has both `max_tokens` and `max_completion_tokens`.
     """
     cap = plan.cap
     assert cap is not None
-    reported = known.reported
     if reported.newer_field and is_chat:
         plan = with_newer_field(plan)
     if not plan.adds_cap:
         return plan
     cap = min(cap, reported.output or cap)
-    if fingerprint is not None and fingerprint == known.fingerprint:
-        cap = min(cap, known.cap)
-    elif reported.context and fingerprint is not None:
-        cap = min(cap, _cautious_cap(reported.context, plan.prompt, has_history=has_history))
-    elif reported.context and plan.prompt <= reported.context // 8:
-        # The estimate is too imprecise for long prompts and would waste context, so rely on the
-        # server's token count.
+    # The estimate is too imprecise for long prompts and would waste context, so those rely on the
+    # server's token count.
+    if reported.context and plan.prompt <= reported.context // 8:
         cap = min(cap, reported.context - plan.prompt)
     return with_reserved_cap(plan, max(cap, plan.min_cap), weights)
-
-
-def _cautious_cap(context: int, estimated_prompt: int, *, has_history: bool) -> int:
-    """Return a cap that very likely fits. A prompt's estimate is about twice its real length."""
-    room = max(context - estimated_prompt, (context - estimated_prompt // 2) // 2, context // 16)
-    return room // 2 if has_history else room

@@ -5,8 +5,9 @@ from email.utils import parsedate_to_datetime
 from typing import Final, NamedTuple
 
 from smartgw.base.errors import Reason
-from smartgw.features.models.data.held_body import MISSING, HeldBody
+from smartgw.features.models.data.held_body import HeldBody
 from smartgw.features.models.data.operations import TOKEN_COUNTS, CallFormat
+from smartgw.features.models.data.provider_fields import STATEFUL_FIELDS
 from smartgw.routing.clusters.retries import OUTCOMES, PEER_REASONS
 from smartgw.routing.rules.routed import DeployedCall
 from smartgw_hosts.http.heads import ResponseHead
@@ -17,7 +18,6 @@ UNSERVED: Final = frozenset((*OUTCOMES, *PEER_REASONS.values()))
 """Failure reasons caused by the hosts or clusters that were tried, not by the request."""
 MAX_ERROR_BODY: Final = 65_536
 """Bytes of an error response that are saved while other servers are tried."""
-_STATEFUL_FIELDS: Final = ("store", "background", "previous_response_id", "conversation")
 DEFAULT_SECONDS: Final = 5.0
 """Length of a cooldown without a usable Retry-After header."""
 MIN_SECONDS: Final = 1.0
@@ -41,9 +41,9 @@ def is_repeatable(call: CallFormat | None, target: bytes, body: HeldBody | None)
         return target.partition(b"?")[0] in TOKEN_COUNTS
     if call.name == "responses" and body.value("store") is not False:
         return False  # the Responses API stores by default
-    for name in _STATEFUL_FIELDS:
+    for name in body.present(STATEFUL_FIELDS):
         value = body.value(name)
-        if value is not MISSING and value is not None and value is not False:
+        if value is not None and value is not False:
             return False
     return True
 

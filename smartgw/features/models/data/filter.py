@@ -34,11 +34,11 @@ from smartgw.features.models.data.call_errors import (
     invalid_body,
     over_budget_detail,
 )
+from smartgw.features.models.data.call_limits import check_models, check_tools, paid_tools
 from smartgw.features.models.data.call_reports import ClientModelNames, model_in_body, report_call
 from smartgw.features.models.data.caller_budgets import CallerBudgets
 from smartgw.features.models.data.cap_refusal import (
     MAX_BYTES,
-    SHOULD_RETRY,
     STATUSES,
     CapKey,
     CapLimits,
@@ -48,6 +48,7 @@ from smartgw.features.models.data.cap_refusal import (
     reported_limits,
 )
 from smartgw.features.models.data.fallback import DECLINED, is_repeatable
+from smartgw.features.models.data.held_body import HeldBody
 from smartgw.features.models.data.interruption import StreamEstimator, estimator_for
 from smartgw.features.models.data.model_list import ModelListFilter, list_filter, retrieved_model
 from smartgw.features.models.data.model_router import ModelRouter
@@ -77,6 +78,7 @@ from smartgw.features.models.data.spending_gate import SpendingGate
 from smartgw.features.models.data.stored_responses import (
     StoredResponses,
     deployment_of,
+    stored_call_for_body,
     stored_call_of,
 )
 from smartgw.features.models.data.usage import UsageReader, is_event_stream
@@ -183,7 +185,7 @@ class CallMeter(CallHandler):
             stored = stored_call_of(call, request.method, target)
         call.stored = stored
         if stored is not None and stored.in_path:
-            reason = self._responses.resolve(exchange, stored, None)
+            reason = self._responses.resolve(exchange, stored)
             if reason is not None or terms.catalog is None:
                 return reason
         needs_body = stored is not None or terms.catalog is not None or _needs_model_check(exchange)
@@ -253,10 +255,8 @@ class CallMeter(CallHandler):
             exchange.pending_size = body.size
             if call.body_replaced:
                 exchange.request = head_for_body(exchange.request, body)
-            if call.stored is not None and not call.stored.in_path:
-                reason = self._responses.resolve(exchange, call.stored, body)
-                if reason is not None:
-                    return reason
+            if (reason := self._resolve_ids(exchange, call, body)) is not None:
+                return reason
             is_limited = consumer is not None and consumer.is_limited
             if catalog is not None or is_limited or call.format is None:
                 default = llm.model if catalog is None else catalog.default
@@ -275,11 +275,34 @@ class CallMeter(CallHandler):
                     return reason
                 llm = self._catalogs.policy_for(exchange, catalog, llm)
                 isolate_caches(exchange, call, body)
+            self._check_limits(exchange, call, llm)
             _allow_fallback(exchange, call, model_name)
             self._plan(exchange, call, llm)
         except BadCall as error:
             return invalid_body(exchange, error)
         return None
+
+    def _resolve_ids(self, exchange: Exchange, call: MeteredCall, body: HeldBody) -> Reason | None:
+        """Verify the stored state that a body refers to. Raises BadCall."""
+        if call.stored is not None and call.stored.in_path:
+            return None
+        stored = call.stored = stored_call_for_body(call, body)
+        if stored is None or not body.mentions:
+            return None
+        return self._responses.resolve_body(exchange, stored, body)
+
+    def _check_limits(self, exchange: Exchange, call: MeteredCall, llm: LlmConfig) -> None:
+        """Apply the caller's limits to a call's tools and further models. Raises BadCall."""
+        body, consumer = call.body, exchange.consumer
+        assert body is not None
+        assert exchange.vhost is not None
+        if body.mentions:
+            check_models(body, partial(self._catalogs.name_at_server, exchange, call.terms))
+        has_limit = call.budget.smallest is not None or (
+            consumer is not None and consumer.is_limited
+        )
+        if has_limit and call.format is not None:
+            check_tools(body, llm, exchange.vhost.app_id)
 
     def _choose(self, exchange: Exchange, catalog: ModelCatalog, model: str) -> Reason | None:
         """Choose a call's deployment. A stored response is pinned to the deployment that has it."""
@@ -300,6 +323,7 @@ class CallMeter(CallHandler):
             call.cap_key = _cap_key(exchange, call, llm) if planned.cap_field else None
             call.plan = self._fit_server(call, planned, llm)
             call.units = call.plan.reserved
+            call.in_background = body.is_on("background")
             deployed = exchange.deployed
             if deployed is not None and takes_salt(call.format):
                 call.cache_salt = deployed.cache_salt
@@ -312,14 +336,8 @@ class CallMeter(CallHandler):
         known = None if key is None else self._cap_limits.get(key, time.monotonic())
         if known is None:
             return planned
-        return fit_limits(
-            planned,
-            known,
-            llm.weights,
-            fingerprint=_fingerprint(call),
-            has_history=call.stored is not None and call.stored.client_id != "",
-            is_chat=call.format is not None and not call.format.cap,
-        )
+        is_chat = call.format is not None and not call.format.cap
+        return fit_limits(planned, known, llm.weights, is_chat=is_chat)
 
     def _has_other_limits(self, exchange: Exchange, call: MeteredCall, llm: LlmConfig) -> bool:
         """Return whether learned limits require a new cap after a change of deployment."""
@@ -340,6 +358,8 @@ class CallMeter(CallHandler):
         if terms.catalog is None or terms.llm is None:
             return
         llm = self._catalogs.policy_for(exchange, terms.catalog, terms.llm)
+        if call.body is not None:
+            self._check_limits(exchange, call, llm)
         if llm == call.llm and not self._has_other_limits(exchange, call, llm):
             return
         if call.charged_at and call.charged is not None:
@@ -510,18 +530,8 @@ class CallMeter(CallHandler):
         planned = corrected_plan(call.plan, refusal.body, call.corrections)
         if planned is None:
             return False
-        assert planned.cap is not None
-        self._cap_limits.learn(
-            call.cap_key,
-            reported_limits(refusal.body),
-            fingerprint=_fingerprint(call),
-            cap=planned.cap,
-            now=time.monotonic(),
-        )
+        self._cap_limits.learn(call.cap_key, reported_limits(refusal.body), time.monotonic())
         if not exchange.may_retry(AttemptFailure.CAP_REFUSED):
-            # Only the client may retry a call that stores state. Its retry gets the corrected cap.
-            if first_value(refusal.head.lines, SHOULD_RETRY.lower()) is None:
-                refusal.head.lines.append(b"%b: true" % SHOULD_RETRY)
             return False
         call.plan = planned
         call.corrections += 1
@@ -547,6 +557,7 @@ class CallMeter(CallHandler):
                 hides=hides,
                 clock=time.monotonic,
                 estimator=_estimator(call) if streamed else None,
+                paid_tools=() if call.body is None else paid_tools(call.body),
             )
             if call_plan is not None and call_plan.adds_cap:
                 head.lines.append(b"X-Smartgw-Output-Cap: %d" % (call_plan.cap or 0))
@@ -637,14 +648,6 @@ def _cap_key(exchange: Exchange, call: MeteredCall, llm: LlmConfig) -> CapKey:
         deployment_id="" if deployed is None else deployed.deployment_id,
         model=(llm.model or call.model)[:MAX_TEXT],
     )
-
-
-def _fingerprint(call: MeteredCall) -> int | None:
-    """Return a hash that identifies a client's retry, or None if the gateway can retry."""
-    assert call.body is not None
-    if call.repeatable:
-        return None
-    return hash((call.body.size, "" if call.stored is None else call.stored.client_id))
 
 
 def _refit(call: MeteredCall, budgets: CallerBudgets, results: Sequence[int]) -> bool:

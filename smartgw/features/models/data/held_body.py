@@ -7,9 +7,10 @@ from collections.abc import Callable, Iterator, Mapping, MutableSequence
 from operator import itemgetter
 from typing import Final
 
-from smartgw.features.models.data.body_reader import BadCall, BodyReader, MediaId
+from smartgw.features.models.data.body_reader import BadCall, BodyReader, Mention
 from smartgw.features.models.data.decompression import Coding, max_content_bytes
 from smartgw.features.models.data.layouts import PLAIN, BodyLayout
+from smartgw.features.models.data.provider_fields import STORED_PROMPT, TOOL_FIELDS
 from smartgw.routing.access_config import LlmConfig
 
 MISSING: Final = object()
@@ -27,6 +28,16 @@ _MIN_CHUNK_BYTES: Final = 4_096
 _MAX_VALUE: Final = 65_536
 """Maximum size of a field value that the gateway decodes."""
 _SPACE: Final = 0x20
+_OFF: Final[tuple[object, ...]] = (
+    MISSING,
+    None,
+    False,
+    "none",
+    [],
+    {"type": "disabled"},
+    {"effort": "none"},
+    {"enabled": False},
+)
 
 
 class HeldBody:
@@ -47,9 +58,9 @@ class HeldBody:
         "_decoder_bytes",
         "_is_json",
         "_max_size",
-        "_new_media_ids",
         "_offset",
         "_reader",
+        "_replacements",
         "_unread",
         "coding",
         "content_type",
@@ -75,7 +86,7 @@ class HeldBody:
         self.size = 0
         self._is_json = is_json
         self._reader = BodyReader(layout, counts_letters=counts_letters)
-        self._new_media_ids: list[tuple[MediaId, bytes]] = []
+        self._replacements: dict[Mention, bytes] = {}
         self._unread: deque[bytes] = deque()
         self._allowance = _STEP_VALUES * _SPARSE_VALUE_BYTES  # in bytes; see `is_sparse`
         self._offset = 0  # offset in the first unread chunk
@@ -168,9 +179,32 @@ class HeldBody:
         return list(self._reader.spans)
 
     @property
-    def has_item_reference(self) -> bool:
-        """Whether an input item refers to an item that the host has stored."""
-        return self._reader.has_item_reference
+    def has_unsigned_reference(self) -> bool:
+        """Whether an input item refers to a stored item by the host's own ID."""
+        return self._reader.has_unsigned_reference
+
+    @property
+    def mentions(self) -> list[Mention]:
+        """The models and the IDs of stored state, except the top-level `model`."""
+        return self._reader.mentions
+
+    def provider_tools(self) -> dict[str, str]:
+        """Return the tools that the provider runs, each with the top-level field that has it."""
+        tools = {name: name for name in self.present(TOOL_FIELDS) if self.is_on(name)}
+        if self._first_byte(STORED_PROMPT) == b"{":
+            tools[STORED_PROMPT] = STORED_PROMPT
+        return tools | self._reader.tools
+
+    def is_on(self, name: str) -> bool:
+        """Return whether a top-level field is present, and not known to turn its feature off."""
+        try:
+            return self.value(name) not in _OFF
+        except BadCall:
+            return True
+
+    def _first_byte(self, name: str) -> bytes:
+        span = self._reader.spans.get(name)
+        return b"" if span is None else b"".join(self._slice(span[0], span[0] + 1))
 
     def present(self, names: frozenset[str]) -> list[str]:
         """Return the given top-level fields that are present in the body, sorted."""
@@ -208,19 +242,26 @@ class HeldBody:
     def replace_media_ids(self, derive: Callable[[bytes], str]) -> None:
         """Make `with_fields` replace each media ID with the one that `derive` returns for it.
 
-        `parts` keeps the client's IDs, because a peer that receives the call replaces them itself.
-
         Raises:
             BadCall: the body has a media ID that cannot be replaced.
         """
         if self._reader.media_id_error:
             raise BadCall(self._reader.media_id_error)
-        self._new_media_ids = [
-            (found, json.dumps(derive(found.text)).encode()) for found in self._reader.media_ids
-        ]
+        for found in self._reader.media_ids:
+            self.replace(found, derive(found.text))
+
+    def replace(self, mention: Mention, value: str | None) -> None:
+        """Make `with_fields` send another value for a mention.
+
+        `parts` keeps the client's value, because a peer that receives the call replaces it itself.
+        """
+        if value is not None and value.encode() == mention.text:
+            self._replacements.pop(mention, None)
+        else:
+            self._replacements[mention] = json.dumps(value).encode()
 
     def with_fields(self, fields: Mapping[str, object], *, without: str = "") -> list[bytes]:
-        """Return the body with new values for some fields, and with any replaced media IDs.
+        """Return the body with new values for some fields, and with any replaced mentions.
 
         Fields that are not in the body are appended at the end. The field named by `without`, which
         must be in the body, is left out. All other bytes are unchanged.
@@ -232,7 +273,7 @@ class HeldBody:
         for name, value in fields.items():
             span = known.get(name)
             if value is AS_LIST:
-                if span is not None and b"".join(self._slice(span[0], span[0] + 1)) == b'"':
+                if span is not None and self._first_byte(name) == b'"':
                     edits += [(span[0], span[0], b"["), (span[1], span[1], b"]")]
             elif span is None:
                 added.append(f"{json.dumps(name)}: {_to_json(value)}")
@@ -241,7 +282,7 @@ class HeldBody:
         if added:
             text = (", " if kept_fields else "") + ", ".join(added)
             edits.append((self._reader.end, self._reader.end, text.encode()))
-        for found, new_id in self._new_media_ids:
+        for found, new_id in self._replacements.items():
             is_field_kept = found.field in known and found.field not in fields
             if is_field_kept:
                 edits.append((found.start, found.end, new_id))

@@ -7,10 +7,11 @@ work that the stream does not show.
 import re
 from typing import Final
 
-from smartgw.features.models.data.body_reader import BadCall
-from smartgw.features.models.data.held_body import MISSING, HeldBody
+from smartgw.features.models.data.held_body import HeldBody
+from smartgw.features.models.data.layouts import STORED_ID, STORED_ITEM_ID
 from smartgw.features.models.data.operations import EventStyle
 from smartgw.features.models.data.output_counter import Clock, OutputCounter, tokens_in
+from smartgw.features.models.data.provider_fields import HIDDEN_WORK_FIELDS, IMPLICIT_TOOLS
 from smartgw.routing.access_config import LlmConfig
 
 MARGIN_TOKENS: Final = 32
@@ -20,29 +21,7 @@ MAX_SILENCE_SECONDS: Final = 2.0
 _MAX_TOKEN_BYTES: Final = 32
 _MAX_MARKER_BYTES: Final = 64
 
-_HIDDEN_WORK_FIELDS: Final = (
-    "reasoning",
-    "reasoning_effort",
-    "thinking",
-    "audio",
-    "prediction",
-    "web_search_options",
-    "use_beam_search",
-    "previous_response_id",
-    "background",  # generation continues after a disconnect
-    "extra_body",  # other proxies accept all of these fields there
-)
 _STOP_FIELDS: Final = ("stop", "stop_sequences")
-_OFF: Final[tuple[object, ...]] = (
-    MISSING,
-    None,
-    False,
-    "none",
-    [],
-    {},
-    {"type": "disabled"},
-    {"effort": "none"},
-)
 
 _HIDDEN_WORK: Final = re.compile(
     rb'"(?:redacted_thinking|server_tool_use|mcp_tool_use|reasoning\.(?:encrypted|summary))"'
@@ -114,17 +93,14 @@ def estimator_for(
     style: EventStyle, body: HeldBody, llm: LlmConfig, clock: Clock
 ) -> StreamEstimator | None:
     """Return an estimator for a call's stream, or None if the call asks for hidden work."""
-    if any(_is_on(body, name) for name in _HIDDEN_WORK_FIELDS) or body.size_of("include_reasoning"):
+    if any(map(body.is_on, body.present(HIDDEN_WORK_FIELDS))) or body.size_of("include_reasoning"):
         return None
-    has_stops = any(_is_on(body, name) for name in _STOP_FIELDS)
+    # The body does not show the stored history, or what a tool that is always on has done.
+    has_history = any(mention.kind in (STORED_ID, STORED_ITEM_ID) for mention in body.mentions)
+    if has_history or not IMPLICIT_TOOLS.isdisjoint(body.provider_tools()):
+        return None
+    has_stops = any(map(body.is_on, _STOP_FIELDS))
     if style is EventStyle.OLLAMA:
         options = body.value("options")
         has_stops = isinstance(options, dict) and bool(options.get("stop"))
     return StreamEstimator(style, clock, prompt=body.likely_prompt(llm), has_stops=has_stops)
-
-
-def _is_on(body: HeldBody, name: str) -> bool:
-    try:
-        return body.value(name) not in _OFF
-    except BadCall:
-        return True

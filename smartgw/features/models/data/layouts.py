@@ -1,24 +1,25 @@
-"""Per-format request layouts: the fields to read and where files appear."""
+"""Per-format request layouts: the fields to read, and where files, tools and names appear.
 
+Providers keep adding fields. Everything in a call except the caller's own data is therefore
+searched, at any depth, for fields whose names suggest a model, a tool or stored state.
+"""
+
+import fnmatch
+import re
 from collections.abc import Iterable, Mapping
 from typing import Final
 
+from smartgw.features.models.data.provider_fields import (
+    ANSWER_COUNTS,
+    DATA_FIELDS,
+    OUTPUT_LIMITS,
+    OUTPUT_MINIMUMS,
+    ROUTING_PATTERNS,
+    SERVER_SETTINGS,
+    TOOL_FIELDS,
+)
 from smartgw_hosts.cache import KIB, Cache
 
-OUTPUT_LIMITS: Final = (
-    "max_tokens",
-    "max_completion_tokens",
-    "max_output_tokens",
-    "n_predict",  # llama.cpp, where it overrides max_tokens
-    "num_predict",  # Ollama
-    "max_new_tokens",  # SGLang, TGI
-    "max_length",  # KoboldCpp
-)
-"""Fields that limit the number of generated tokens in at least one engine."""
-OUTPUT_MINIMUMS: Final = ("min_tokens", "min_new_tokens")
-"""Fields that make an engine generate at least this many tokens."""
-ANSWER_COUNTS: Final = ("n", "best_of", "n_cmpl", "num_return_sequences", "num_beams")
-"""Fields that multiply the output."""
 OPTION_GROUPS: Final = (
     "options",
     "parameters",
@@ -26,54 +27,7 @@ OPTION_GROUPS: Final = (
     "generation_config",
     "extra_body",
 )
-"""Nested objects in which engines and other proxies also accept the fields above."""
-_CACHE_TRANSFERS: Final = ("kv_transfer_params", "ec_transfer_params")
-"""Fields that make vLLM load any caller's cache entries, from a server that the call names."""
-_ROUTING_FIELDS: Final = (
-    *_CACHE_TRANSFERS,
-    # OpenRouter and Vercel
-    "models",
-    "route",
-    "provider",
-    "preset",
-    "providerOptions",
-    # LiteLLM
-    "fallbacks",
-    "context_window_fallbacks",
-    "context_window_fallback_dict",
-    "content_policy_fallbacks",
-    "model_list",
-    "model_id",
-    "deployment_id",
-    "custom_llm_provider",
-    "user_config",
-    "router_settings_override",
-    "api_base",
-    "base_url",
-    "api_key",
-    "api_version",
-    "organization",
-    "headers",
-    "extra_headers",
-    "litellm_credential_name",
-    "azure_ad_token",
-    "aws_access_key_id",
-    "aws_secret_access_key",
-    "aws_session_token",
-    "aws_role_name",
-    "aws_profile_name",
-    "aws_region_name",
-    "aws_bedrock_runtime_endpoint",
-    "vertex_credentials",
-    "vertex_project",
-    "vertex_location",
-    "mock_response",  # can fake a 429, which starts a cooldown
-    "mock_testing_fallbacks",
-    "mock_testing_context_fallbacks",
-    "mock_testing_content_policy_fallbacks",
-    "mock_testing_rate_limit_error",
-)
-"""Fields that make a provider use another model, destination or account."""
+"""Nested objects in which engines and other proxies also accept output limits."""
 FILE_TYPES: Final = frozenset(
     (
         "image",
@@ -98,6 +52,25 @@ _WIDEST_CHARACTER: Final = 4
 _FIELD_BYTES: Final = 300
 """The memory of a cached `BodyField`, without its name."""
 
+# What a string refers to. These are integers because the parser checks one for every string.
+MODEL_NAME: Final = 1
+"""A model or an adapter."""
+STORED_ID: Final = 2
+"""A stored response that the call continues."""
+COMPARED_ID: Final = 3
+"""An earlier response that the provider only compares the call with, to explain cache misses."""
+ITEM_ID: Final = 4
+"""An item of an earlier response, which the call contains in full."""
+STORED_ITEM_ID: Final = 5
+"""An item that the server has to look up."""
+MEDIA_ID: Final = 6
+"""The `uuid` of a content part, which vLLM uses as the key of a cache that all callers share."""
+
+# These patterns match folded names.
+_MODEL_FIELD: Final = re.compile(r"(?:model|lora|adapter)s?(?:id|name|path|request)?s?\Z")
+_STORED_FIELD: Final = re.compile(r"previous(?:response|message|conversation|thread|interaction)id")
+_DATA_FIELD: Final = re.compile(r"metadata|schema\Z|\Aproperties\Z")
+
 
 def fold(name: str) -> str:
     """Normalize a field name the way the most lenient JSON decoders do.
@@ -111,6 +84,21 @@ def fold(name: str) -> str:
     return name[:1] + name[1:].replace("_", "").replace("-", "")
 
 
+_ROUTING_FIELD: Final = re.compile(
+    "|".join([fnmatch.translate(fold(pattern)) for pattern in sorted(ROUTING_PATTERNS)])
+)
+
+
+def is_routing(name: str) -> bool:
+    """Return whether a top-level field would select another model, server or account."""
+    return _ROUTING_FIELD.match(fold(name)) is not None
+
+
+def names_model(name: str) -> bool:
+    """Return whether a field's name suggests that its value is a model or an adapter."""
+    return _MODEL_FIELD.search(fold(name)) is not None
+
+
 class BodyLayout:
     """What the gateway knows about one position in a JSON body.
 
@@ -122,6 +110,10 @@ class BodyLayout:
             file data in each type. None if the type does not matter.
         is_data: a string at this position is file data if it is base64 or a `data:` URL.
         is_item: an object at this position may refer to an item that the host has stored.
+        is_tool: an object at this position defines a tool.
+        is_searched: the names of an object's other fields decide their layouts.
+        is_top_level: a server may read an object's fields as settings of the whole call.
+        mention: what a string at this position refers to, such as `MODEL_NAME`, or 0.
     """
 
     __slots__ = (
@@ -131,7 +123,11 @@ class BodyLayout:
         "fields",
         "is_data",
         "is_item",
+        "is_searched",
+        "is_tool",
+        "is_top_level",
         "item",
+        "mention",
         "spellings",
     )
 
@@ -143,6 +139,10 @@ class BodyLayout:
         carriers: Mapping[str, str] | None = None,
         is_data: bool = False,
         is_item: bool = False,
+        is_tool: bool = False,
+        is_searched: bool = False,
+        is_top_level: bool = False,
+        mention: int = 0,
     ) -> None:
         self.fields = dict(fields or {})
         self.carriers = None if carriers is None else dict(carriers)
@@ -152,6 +152,10 @@ class BodyLayout:
         self.item = item
         self.is_data = is_data
         self.is_item = is_item
+        self.is_tool = is_tool
+        self.is_searched = is_searched or is_tool or is_top_level
+        self.is_top_level = is_top_level
+        self.mention = mention
         self._cached_fields: dict[bytes, BodyField] = {}
         self._cache: Cache[bytes, BodyField] = Cache(256 * KIB, self._cached_fields)
 
@@ -195,7 +199,9 @@ class BodyField:
         self.name = name
         self.memory = 0 if name.isascii() else _WIDEST_CHARACTER * len(name)
         self.known_name = parent.spellings.get(folded, "")
-        self.layout: BodyLayout = parent.fields.get(self.known_name, PLAIN)
+        self.layout: BodyLayout = parent.fields.get(self.known_name) or _layout_by_name(
+            name, parent
+        )
         is_misspelled = self.known_name not in ("", name)
         self.is_refused = is_misspelled or self.layout is ROUTING or self.layout is TOP_LEVEL_ONLY
         self.is_type = name == "type"
@@ -213,6 +219,41 @@ ROUTING: Final = BodyLayout()
 """A field that would bypass a key's model restrictions and the model's price."""
 BARE_FILE: Final = BodyLayout(is_data=True)
 """A string that is a file by itself, without an object that describes it."""
+_SEARCHED: Final = BodyLayout(is_searched=True)
+_SEARCHED.item = _SEARCHED
+_MODELS: Final = BodyLayout(mention=MODEL_NAME)
+_MODELS.item = _MODELS
+_STORED: Final = BodyLayout(mention=STORED_ID)
+_COMPARED: Final = BodyLayout(mention=COMPARED_ID)
+ITEM: Final = BodyLayout(mention=ITEM_ID)
+"""The `id` of an input item."""
+# A shell's environment says whether the caller or the provider runs it.
+_TOOL: Final = BodyLayout({"environment": BodyLayout(is_tool=True)}, is_tool=True)
+_TOOL_CHANGE: Final = BodyLayout({"definition": _TOOL, "reference": _TOOL}, is_searched=True)
+_TOOL_CHANGES: Final = BodyLayout(item=_TOOL_CHANGE)
+_TOOLS: Final = BodyLayout({"add": _TOOL_CHANGES, "replace": _TOOL_CHANGES}, item=_TOOL)
+
+
+def _layout_by_name(name: str, parent: BodyLayout) -> BodyLayout:
+    """Return the layout of a field that its object's layout does not list."""
+    if parent is _MODELS:
+        return _MODELS
+    if not parent.is_searched:
+        return PLAIN
+    if parent.is_top_level and is_routing(name):
+        return ROUTING
+    folded = fold(name)
+    if name in DATA_FIELDS or _DATA_FIELD.search(folded):
+        return PLAIN
+    if parent is FIXED_COST and name.lower() == "model":
+        return PLAIN  # the call's own model, which `requested_model` checks
+    if names_model(name):
+        return _MODELS
+    if _STORED_FIELD.fullmatch(folded):
+        return _STORED
+    if folded == "tools":
+        return _TOOLS
+    return _TOOL_CHANGE if folded == "tool" else _SEARCHED
 
 
 def _plain(names: Iterable[str]) -> dict[str, BodyLayout]:
@@ -221,7 +262,7 @@ def _plain(names: Iterable[str]) -> dict[str, BodyLayout]:
 
 def _content(part: BodyLayout) -> BodyLayout:
     """Return the layout of a message whose `content` is a list of parts."""
-    return BodyLayout({"content": BodyLayout(item=part)})
+    return BodyLayout({"content": BodyLayout(item=part), "tools": _TOOLS})
 
 
 _DATA: Final = BodyLayout(is_data=True)
@@ -244,7 +285,8 @@ _RESPONSES_PART: Final = BodyLayout(
 )
 _RESPONSES_ITEM: Final = BodyLayout(
     {
-        "id": PLAIN,
+        "id": ITEM,
+        "approval_request_id": BodyLayout(mention=ITEM_ID),
         "content": BodyLayout(item=_RESPONSES_PART),
         "output": BodyLayout(
             {"image_url": _DATA},
@@ -264,6 +306,7 @@ _RESPONSES_ITEM: Final = BodyLayout(
         "image_generation_call": "result",
     },
     is_item=True,
+    is_searched=True,
 )
 
 _IMAGE_BLOCK: Final = BodyLayout(
@@ -280,8 +323,10 @@ _TOOL_RESULT: Final = BodyLayout(
     {"content": _FILE_BLOCK}, item=_FILE_BLOCK, carriers={"web_fetch_result": "content"}
 )
 _BLOCK: Final = BodyLayout(
-    {"source": _SOURCE, "content": _TOOL_RESULT},
+    # `from` and `to` only record which models served an earlier turn.
+    {"source": _SOURCE, "content": _TOOL_RESULT, "from": PLAIN, "to": PLAIN},
     carriers={**_FILE_BLOCKS, "tool_result": "content", "web_fetch_tool_result": "content"},
+    is_searched=True,
 )
 
 _OPTIONS: Final = _plain((*OUTPUT_LIMITS, *OUTPUT_MINIMUMS, *ANSWER_COUNTS))
@@ -303,58 +348,64 @@ _INPUTS: Final = (
     "data_1",
     "data_2",
 )
-_ROUTING: Final = dict.fromkeys(_ROUTING_FIELDS, ROUTING)
-_VLLM_ARGUMENTS: Final = BodyLayout(dict.fromkeys(_CACHE_TRANSFERS, ROUTING))
+_VLLM_ARGUMENTS: Final = BodyLayout(is_top_level=True)
 # Proxies such as LiteLLM merge this object into the top level, after the gateway has checked it.
 _EXTRA_BODY: Final = BodyLayout(
     {
         **_OPTIONS,
-        **_ROUTING,
         "vllm_xargs": _VLLM_ARGUMENTS,
         **dict.fromkeys(
-            (*_SETTINGS, *_STORED_STATE, *_INPUTS, "stream_options", "extra_body"), TOP_LEVEL_ONLY
+            (*_SETTINGS, *_STORED_STATE, *_INPUTS, *TOOL_FIELDS, "stream_options", "extra_body"),
+            TOP_LEVEL_ONLY,
         ),
-    }
+    },
+    is_top_level=True,
 )
-_EVERY_CALL: Final = {
-    **_plain(_SETTINGS),
-    **_ROUTING,
-    "stream_options": BodyLayout(_plain(("include_usage",))),
+_ANY_BODY: Final = {
     "vllm_xargs": _VLLM_ARGUMENTS,
     "extra_body": _EXTRA_BODY,
+    "diagnostics": BodyLayout({"previous_message_id": _COMPARED}, is_searched=True),
+    "prompt_cache_options": BodyLayout({"comparison_response_id": _COMPARED}, is_searched=True),
+}
+_EVERY_CALL: Final = {
+    **_plain(_SETTINGS),
+    **_ANY_BODY,
+    "stream_options": BodyLayout(_plain(("include_usage",))),
 }
 _GENERATION: Final = {
     **_OPTIONS,
-    **dict.fromkeys(OPTION_GROUPS, BodyLayout(_OPTIONS)),
+    **dict.fromkeys(OPTION_GROUPS, BodyLayout(_OPTIONS, is_searched=True)),
     **_EVERY_CALL,
 }
 _DOCUMENTS: Final = BodyLayout({"content": BodyLayout(item=_CHAT_PART)}, item=_content(_CHAT_PART))
 
-FIXED_COST: Final = BodyLayout(
-    {**_ROUTING, "vllm_xargs": _VLLM_ARGUMENTS, "extra_body": _EXTRA_BODY}
-)
-FORBIDDEN_IN_FORMS: Final = frozenset(name.encode() for name in (*_ROUTING_FIELDS, "extra_body"))
-"""Names that a multipart form must not contain."""
-CHAT: Final = BodyLayout({**_GENERATION, "messages": _CHAT_MESSAGES})
-COMPLETIONS: Final = BodyLayout({**_GENERATION, **_plain(("prompt", "prompt_embeds"))})
-RESPONSES: Final = BodyLayout(
-    {**_GENERATION, **_plain(_STORED_STATE), "input": BodyLayout(item=_RESPONSES_ITEM)}
-)
-MESSAGES: Final = BodyLayout({**_GENERATION, "messages": BodyLayout(item=_content(_BLOCK))})
-EMBEDDINGS: Final = BodyLayout({**_EVERY_CALL, "input": PLAIN, "messages": _CHAT_MESSAGES})
-MODERATIONS: Final = BodyLayout({**_EVERY_CALL, "input": BodyLayout(item=_CHAT_PART)})
-RERANK: Final = BodyLayout(
-    {**_EVERY_CALL, **dict.fromkeys(("query", "documents", "texts"), _DOCUMENTS)}
-)
-SCORE: Final = BodyLayout({**_EVERY_CALL, **dict.fromkeys(("text_1", "text_2"), _DOCUMENTS)})
 
-OLLAMA_SERVER_FIELDS: Final = ("keep_alive", "shift", "_debug_render_only")
-"""Fields that make Ollama unload or reload a model, or reveal its system prompt."""
-_IMAGES: Final = BodyLayout(item=BARE_FILE)
-OLLAMA: Final = BodyLayout(
+def _call(fields: Mapping[str, BodyLayout]) -> BodyLayout:
+    return BodyLayout(fields, is_top_level=True)
+
+
+FIXED_COST: Final = _call({**_ANY_BODY, "parameters": _SEARCHED})
+CHAT: Final = _call({**_GENERATION, "messages": _CHAT_MESSAGES})
+COMPLETIONS: Final = _call({**_GENERATION, **_plain(("prompt", "prompt_embeds"))})
+RESPONSES: Final = _call(
     {
         **_GENERATION,
-        **_plain((*OLLAMA_SERVER_FIELDS, "template", "input")),
+        **_plain(_STORED_STATE),
+        "previous_response_id": _STORED,
+        "input": BodyLayout(item=_RESPONSES_ITEM),
+    }
+)
+MESSAGES: Final = _call({**_GENERATION, "messages": BodyLayout(item=_content(_BLOCK))})
+EMBEDDINGS: Final = _call({**_EVERY_CALL, "input": PLAIN, "messages": _CHAT_MESSAGES})
+MODERATIONS: Final = _call({**_EVERY_CALL, "input": BodyLayout(item=_CHAT_PART)})
+RERANK: Final = _call({**_EVERY_CALL, **dict.fromkeys(("query", "documents", "texts"), _DOCUMENTS)})
+SCORE: Final = _call({**_EVERY_CALL, **dict.fromkeys(("text_1", "text_2"), _DOCUMENTS)})
+
+_IMAGES: Final = BodyLayout(item=BARE_FILE)
+OLLAMA: Final = _call(
+    {
+        **_GENERATION,
+        **_plain((*SERVER_SETTINGS, "template", "input")),
         "images": _IMAGES,
         "messages": BodyLayout(item=BodyLayout({"images": _IMAGES})),
     }

@@ -19,7 +19,7 @@ from smartgw.features.models.data.salts import salts_of
 from smartgw.proxy.auth.filter import Authenticator
 from smartgw.proxy.targets import Targets
 from smartgw.proxy.upstreams import is_guarded, skips_policy
-from smartgw.routing.access_config import LLM_IDLE_TIMEOUT, LlmConfig
+from smartgw.routing.access_config import LLM_IDLE_TIMEOUT, AppAccessConfig, LlmConfig
 from smartgw.routing.app_config import AppState
 from smartgw.routing.clusters.forward_tokens import ForwardToken
 from smartgw.routing.consumer import Consumer, may_use_model
@@ -230,19 +230,46 @@ class Catalogs:
         """
         deployed = exchange.deployed
         assert deployed is not None
-        # Always send a model name, because a host's default model may belong to another tenant.
-        terms = replace(terms, model=terms.model or deployed.model)
         app_id = deployed.app_id if deployed.provider is None else ""
+        for entry in catalog.models.get(deployed.model, ()):
+            if entry.deployment_id == deployed.deployment_id and entry.app_id == app_id:
+                return self._policy(terms, deployed.model, app_id, entry.overrides)
+        return self._policy(terms, deployed.model, app_id, {})
+
+    def _policy(
+        self, terms: LlmConfig, model: str, app_id: str, overrides: Mapping[str, Any]
+    ) -> LlmConfig:
+        # Always send a model name, because a host's default model may belong to another tenant.
+        terms = replace(terms, model=terms.model or model)
         app = self._targets.snapshot.app(app_id) if app_id else None
         llm = None if app is None or app.config.access is None else app.config.access.llm
         if llm is not None:
             # Only the catalog decides which operations its callers can reach.
             settings = {name: getattr(llm, name) for name in llm.explicit if name != "paths"}
-            terms = _override(terms, settings, deployed.model)
-        for entry in catalog.models.get(deployed.model, ()):
-            if entry.deployment_id == deployed.deployment_id and entry.app_id == app_id:
-                return _override(terms, entry.overrides, deployed.model)
-        return terms
+            terms = _override(terms, settings, model)
+        return _override(terms, overrides, model)
+
+    def name_at_server(self, exchange: Exchange, access: AppAccessConfig, model: str) -> str | None:
+        """Return the name that a call's server has for a further model that the call names.
+
+        Returns None if the caller may not use that model, or if this server does not provide it.
+        """
+        catalog, terms, deployed = access.catalog, access.llm, exchange.deployed
+        assert terms is not None
+        if not may_use_model(exchange.consumer, model):
+            return None
+        if catalog is None:
+            return model
+        assert deployed is not None
+        for entry in catalog.models.get(model, ()):
+            if entry.provider is None:
+                is_same_server = deployed.provider is None and entry.app_id == deployed.app_id
+            else:
+                url = entry.provider.upstream.urls
+                is_same_server = deployed.provider is not None and url == deployed.provider.urls
+            if is_same_server and entry.weight:
+                return self._policy(terms, model, entry.app_id, entry.overrides).model
+        return None
 
     def may_estimate(self, catalog: ModelCatalog | None, terms: LlmConfig) -> bool:
         """Return whether any deployment that a call may reach estimates interrupted streams."""

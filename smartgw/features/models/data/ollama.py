@@ -7,11 +7,10 @@ from typing import Final
 
 from smartgw.features.models.data.body_reader import BadCall
 from smartgw.features.models.data.held_body import MISSING, HeldBody
-from smartgw.features.models.data.layouts import OLLAMA_SERVER_FIELDS
+from smartgw.features.models.data.provider_fields import SERVER_SETTINGS
 
 API_VERSION: Final = "0.24.0"
 """The version that a catalog reports, because its servers may run different versions."""
-_SERVER_FIELDS: Final = frozenset(OLLAMA_SERVER_FIELDS)
 _SAMPLING_OPTIONS: Final = frozenset(
     (
         "frequency_penalty",
@@ -49,7 +48,7 @@ def without_management(body: HeldBody) -> dict[str, object]:
         options = {}
     if not isinstance(options, dict):
         raise BadCall("`options` must be an object", "/options")
-    changes: dict[str, object] = dict.fromkeys(body.present(_SERVER_FIELDS))
+    changes: dict[str, object] = dict.fromkeys(body.present(SERVER_SETTINGS))
     changes["options"] = {name: options[name] for name in options if name in _SAMPLING_OPTIONS}
     return changes
 

@@ -33,8 +33,9 @@ class CallFormat:
         cap: the cap field that the gateway sets. If empty, the app's settings name the field.
         requests_usage: whether a stream reports usage only on request.
         input, output: fields of `usage`. Without `output`, all tokens are input.
-        extra_inputs: other fields of `usage` that count as input.
-        cached: the path to the cached input tokens within `usage`.
+        cached, cache_write: the paths within `usage` at which servers report the input tokens that
+            they read from and wrote to their cache.
+        excludes_cache: whether `input` leaves out those tokens.
         batch: fields that may list several inputs, each of which is processed separately.
         query: the field that is processed again with each of these inputs.
         allows_zero_cap: whether a cap of 0 is valid, which processes only the prompt.
@@ -47,8 +48,9 @@ class CallFormat:
     requests_usage: bool = False
     input: str = "prompt_tokens"
     output: str = ""
-    extra_inputs: tuple[str, ...] = ()
-    cached: tuple[str, ...] = ()
+    cached: tuple[tuple[str, ...], ...] = ()
+    cache_write: tuple[tuple[str, ...], ...] = ()
+    excludes_cache: bool = False
     style: EventStyle = EventStyle.CHAT
     batch: tuple[str, ...] = ()
     query: str = ""
@@ -74,10 +76,19 @@ _OLLAMA_CHAT: Final = CallFormat(
     cap="options/num_predict",
     input="prompt_eval_count",
     output="eval_count",
+    cached=(("prompt_eval_cached_count",),),
     style=EventStyle.OLLAMA,
 )
-_CACHED: Final = ("prompt_tokens_details", "cached_tokens")
-_CACHE_TOKEN_FIELDS: Final = ("cache_creation_input_tokens", "cache_read_input_tokens")
+_CACHED: Final = (
+    ("prompt_tokens_details", "cached_tokens"),
+    ("prompt_cache_hit_tokens",),
+    ("cached_tokens",),
+    ("num_cached_tokens",),
+)
+_CACHE_WRITE: Final = (
+    ("prompt_tokens_details", "cache_write_tokens"),
+    ("cache_creation_input_tokens",),
+)
 FORMATS: Final = {
     call_format.path: call_format
     for call_format in (
@@ -88,6 +99,7 @@ FORMATS: Final = {
             requests_usage=True,
             output="completion_tokens",
             cached=_CACHED,
+            cache_write=_CACHE_WRITE,
         ),
         CallFormat(
             "completions",
@@ -97,6 +109,7 @@ FORMATS: Final = {
             requests_usage=True,
             output="completion_tokens",
             cached=_CACHED,
+            cache_write=_CACHE_WRITE,
             batch=("prompt", "prompt_embeds"),
             allows_zero_cap=True,
         ),
@@ -107,7 +120,8 @@ FORMATS: Final = {
             cap="max_output_tokens",
             input="input_tokens",
             output="output_tokens",
-            cached=("input_tokens_details", "cached_tokens"),
+            cached=(("input_tokens_details", "cached_tokens"),),
+            cache_write=(("input_tokens_details", "cache_write_tokens"),),
             style=EventStyle.RESPONSES,
         ),
         CallFormat(
@@ -117,8 +131,9 @@ FORMATS: Final = {
             cap="max_tokens",
             input="input_tokens",
             output="output_tokens",
-            extra_inputs=_CACHE_TOKEN_FIELDS,
-            cached=_CACHE_TOKEN_FIELDS[1:],
+            cached=(("cache_read_input_tokens",),),
+            cache_write=(("cache_creation_input_tokens",),),
+            excludes_cache=True,
             style=EventStyle.MESSAGES,
             allows_zero_cap=True,
         ),
@@ -137,7 +152,12 @@ FORMATS: Final = {
 _FORMATS_BY_NAME: Final = {known.name.encode(): known for known in FORMATS.values()}
 
 SHOW_PATH: Final = b"/api/show"
-TOKEN_COUNTS: Final = (b"/v1/messages/count_tokens", b"/v1/tokenize", b"/v1/detokenize")
+TOKEN_COUNTS: Final = (
+    b"/v1/messages/count_tokens",
+    b"/v1/responses/input_tokens",
+    b"/v1/tokenize",
+    b"/v1/detokenize",
+)
 _SINGLE_UNIT_OPERATIONS: Final = {
     (b"GET", b"/v1/models"),
     (b"GET", b"/api/tags"),
@@ -161,9 +181,7 @@ LLM_PATHS: Final = (
         (
             *(path.decode() for path in FORMATS),
             "/api/show",
-            "/v1/messages/count_tokens",
-            "/v1/tokenize",
-            "/v1/detokenize",
+            *(path.decode() for path in TOKEN_COUNTS),
             "/v1/responses/{id}/cancel",
         )
     )

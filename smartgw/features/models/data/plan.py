@@ -7,18 +7,24 @@ from typing import Final
 
 from smartgw.features.models.data.body_reader import TEMPLATE_TOKENS, BadCall
 from smartgw.features.models.data.held_body import AS_LIST, MISSING, HeldBody
-from smartgw.features.models.data.layouts import (
+from smartgw.features.models.data.layouts import OPTION_GROUPS
+from smartgw.features.models.data.ollama import without_management
+from smartgw.features.models.data.operations import CallFormat, EventStyle
+from smartgw.features.models.data.provider_fields import (
     ANSWER_COUNTS,
-    OPTION_GROUPS,
     OUTPUT_LIMITS,
     OUTPUT_MINIMUMS,
 )
-from smartgw.features.models.data.ollama import without_management
-from smartgw.features.models.data.operations import CallFormat, EventStyle
 from smartgw.routing.access_config import OUTPUT_TOKEN_RANGE, THOUSANDTHS, LlmConfig, TokenWeights
 
 ANSWERS: Final = range(1, 129)
 """The allowed number of completions per call."""
+TYPICAL_OUTPUT: Final = 4_096
+"""The output that is assumed for a call without a cap. It is also the smallest default cap."""
+_REASONING_OUTPUT: Final = 32_768
+"""The largest default cap. It has to cover a model's reasoning as well as its answer."""
+_PARALLEL_CALLS: Final = 4
+"""Above its smallest value, the default cap leaves room in a budget for this many calls."""
 _DEFAULT_COMPLETION_TOKENS: Final = 16
 """Default output tokens that hosts use for `completions` without a cap."""
 _MIN_USEFUL_CAP: Final = 256
@@ -43,7 +49,7 @@ class CallPlan:
 
     Attributes:
         prompt: an upper bound on the prompt's tokens.
-        cap: maximum tokens per completion, or None if the format has no output.
+        cap: maximum tokens per completion, or None if the call has no output or no cap.
         reserved: the reserved units.
         changes: the fields that replace the client's values.
         adds_cap: whether the gateway, rather than the client, set the cap.
@@ -114,6 +120,12 @@ def plan(call: CallFormat, body: HeldBody, terms: LlmConfig, max_units: int | No
             caps[path] = number
         else:
             other_limit = max(other_limit, number)
+    answers = inputs * per_input
+    if not caps and max_units is None and terms.output is None:
+        reserved = cost(weights, prompt, 0, (other_limit or TYPICAL_OUTPUT) * answers)
+        return CallPlan(
+            prompt, None, reserved, changes, hides_usage=hides, prompts=inputs, answers=answers
+        )
     # The format's own cap is replaced below, and stays in the body for the next deployment's plan.
     _remove_fields(body, changes, [path for path in unlimited if path != call.cap])
     if call.name == "completions" and caps == {call.cap: 0}:
@@ -124,12 +136,11 @@ def plan(call: CallFormat, body: HeldBody, terms: LlmConfig, max_units: int | No
             changes["prompt"] = AS_LIST
         else:
             changes[call.cap] = caps[call.cap] = 1
-    answers = inputs * per_input
     if any(caps.values()):
         cap = max(*caps.values(), other_limit)
     else:
         # A server may ignore a cap of 0, so reserve the app's default output in that case too.
-        cap = terms.output
+        cap = terms.output or _default_cap(weights, answers, max_units)
         if call.name == "completions" and not caps and call.cap not in unlimited:
             cap = _DEFAULT_COMPLETION_TOKENS
         if max_units is not None:
@@ -216,6 +227,13 @@ def _remove_fields(body: HeldBody, changes: dict[str, object], paths: list[str])
             assert isinstance(fields, dict)
             fields.pop(name, None)
     body.remove([path for path in paths if "/" not in path])
+
+
+def _default_cap(weights: TokenWeights, answers: int, max_units: int | None) -> int:
+    if max_units is None:
+        return TYPICAL_OUTPUT
+    share = _affordable_cap(weights, 0, answers, _REASONING_OUTPUT, max_units // _PARALLEL_CALLS)
+    return max(TYPICAL_OUTPUT, share)
 
 
 def _affordable_cap(weights: TokenWeights, prompt: int, answers: int, cap: int, units: int) -> int:

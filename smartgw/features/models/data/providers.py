@@ -27,6 +27,7 @@ _ACCOUNT_REQUEST_HEADERS: Final = frozenset(
         b"openai-organization",
         b"openai-project",
         b"anthropic-organization-id",
+        b"anthropic-user-profile-id",
         b"anthropic-workspace-id",
         b"groq-organization",
         b"x-goog-user-project",

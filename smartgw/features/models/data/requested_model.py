@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 
 from smartgw.features.models.data.body_reader import BadCall, routing_error
 from smartgw.features.models.data.held_body import HeldBody
-from smartgw.features.models.data.layouts import FORBIDDEN_IN_FORMS
+from smartgw.features.models.data.layouts import is_routing, names_model
 from smartgw_hosts.protocol.ids import check_text
 
 MAX_PARTS: Final = 1_000
@@ -93,9 +93,9 @@ def _delimiter(content_type: bytes) -> bytes:
 def _model_of_form(body: bytes, content_type: bytes, default: str | None) -> str:
     parts = list(_parts(body, _delimiter(content_type)))
     for part in parts:
-        name = part.name.partition(b"[")[0].lower()
-        if name in FORBIDDEN_IN_FORMS:
-            raise routing_error(name.decode())
+        name = part.name.partition(b"[")[0].lower().decode(errors="replace")
+        if is_routing(name) or name == "extra_body" or (name != "model" and names_model(name)):
+            raise routing_error(name)
     matches = [part for part in parts if part.name.lower() == b"model"]
     if not matches:
         return _validate_model(default)

@@ -1,4 +1,4 @@
-"""Binds each stored response to its owner and to the host that stores it.
+"""Binds each stored response, item and thread to its owner and to the host that stores it.
 
 The cluster whose host creates a response signs its id. A call with such an id is pinned to that
 host, and that cluster verifies the owner. A gateway that only forwards the call changes nothing.
@@ -8,12 +8,23 @@ import re
 from typing import Final, cast
 
 from smartgw.base.errors import Reason
-from smartgw.features.models.data.body_reader import BadCall
+from smartgw.features.models.data.body_reader import BadCall, Mention, pointer_to
 from smartgw.features.models.data.call import MeteredCall, call_of
 from smartgw.features.models.data.held_body import MISSING, HeldBody
+from smartgw.features.models.data.layouts import (
+    COMPARED_ID,
+    ITEM_ID,
+    MODEL_NAME,
+    STORED_ID,
+    STORED_ITEM_ID,
+)
 from smartgw.features.models.data.operations import EventStyle
+from smartgw.features.models.data.provider_fields import THREAD_FIELDS
 from smartgw.features.models.data.response_ids import (
+    MESSAGE_IDS,
     NO_CLUSTER,
+    RESPONSE_AND_ITEM_IDS,
+    RESPONSE_IDS,
     Home,
     IdRewriter,
     ResponseKeys,
@@ -40,9 +51,9 @@ _UNSUPPORTED: Final = {
     "request_id": "request_id is not supported because the host must choose the response id",
 }
 _ITEM_REFERENCE: Final = (
-    "input refers to a stored item by its id, and the gateway cannot verify the item's owner; "
-    "use previous_response_id, or send the complete item (for a reasoning item, request it with "
-    'include=["reasoning.encrypted_content"])'
+    "input refers to a stored item by an id that the gateway did not issue to this caller; "
+    'send the complete item, which clients do if you set "store": false (for a reasoning item, '
+    'also set include=["reasoning.encrypted_content"])'
 )
 _UNKNOWN_KEY: Final = (
     "the id was signed with a key that this gateway does not have; all gateways of a cluster "
@@ -61,7 +72,32 @@ def stored_call_of(call: MeteredCall, method: bytes, target: bytes) -> StoredCal
     if method == b"POST" and not path.endswith(b"/cancel"):
         # An operation from `llm.paths`, such as /v1/responses/compact, has the id in its body.
         return StoredCall()
-    return StoredCall(in_path=True, client_id=found[1].decode("latin-1"))
+    # Only output items are signed, because a caller can give an input item someone else's id.
+    return StoredCall(RESPONSE_AND_ITEM_IDS, in_path=True, client_id=found[1].decode("latin-1"))
+
+
+def stored_call_for_body(call: MeteredCall, body: HeldBody) -> StoredCall | None:
+    """Return the state for a call whose path has no id, or None if it needs none.
+
+    Raises:
+        BadCall: the body refers to stored state in a way that cannot be verified.
+    """
+    if call.stored is None:
+        if (
+            body.present(THREAD_FIELDS)
+            and call.format is not None
+            and call.format.name == "messages"
+        ):
+            return StoredCall(MESSAGE_IDS)
+        has_ids = any(mention.kind != MODEL_NAME for mention in body.mentions)
+        return StoredCall(None) if has_ids else None
+    for name, message in _UNSUPPORTED.items():
+        if body.value(name) not in (MISSING, None):
+            raise BadCall(message, f"/{name}")
+    if body.has_unsigned_reference:
+        raise BadCall(_ITEM_REFERENCE, "/input")
+    stores_items = call.format is not None and body.value("store") is not False
+    return StoredCall(RESPONSE_AND_ITEM_IDS if stores_items else RESPONSE_IDS)
 
 
 def deployment_of(catalog: ModelCatalog, model: str, home: Home) -> Deployment | Reason:
@@ -100,22 +136,39 @@ class StoredResponses:
         self._targets = targets
         self._keys = keys
 
-    def resolve(
-        self, exchange: Exchange, stored: StoredCall, body: HeldBody | None
-    ) -> Reason | None:
-        """Pin a call to the host that stores its response. Return a rejection reason or None.
-
-        Args:
-            body: the complete JSON body, or None if the ID is in the path.
+    def resolve_body(self, exchange: Exchange, stored: StoredCall, body: HeldBody) -> Reason | None:
+        """Like `resolve`, for the ids in a body, which are replaced with the host's own.
 
         Raises:
-            BadCall: the body refers to stored state in a way that cannot be verified.
+            BadCall: the body refers to an item that is not the caller's.
         """
-        if body is not None:
-            previous = _previous_id(body)
-            if previous is None:
-                return None
-            stored.client_id = previous
+        ids = [mention for mention in body.mentions if mention.kind != MODEL_NAME]
+        needed = [mention for mention in ids if mention.kind in (STORED_ID, STORED_ITEM_ID)]
+        if needed:
+            pinned = min(reversed(needed), key=lambda mention: mention.kind != STORED_ID)
+            stored.client_id = pinned.text.decode("latin-1")
+            reason = self.resolve(exchange, stored)
+            if reason is Reason.RESPONSE_NOT_FOUND:
+                return _not_found(pinned)
+            if reason is not None or stored.peer is not None:
+                return reason
+        owner = owner_of(exchange)
+        for mention in ids:
+            parsed = parse_id(mention.text.decode("latin-1"))
+            if mention.kind == ITEM_ID:
+                # A complete item gives no access to anything, and may go to any cluster.
+                if parsed is not None:
+                    body.replace(mention, parsed.upstream_id)
+            elif parsed is not None and self._keys.verify(owner, parsed):
+                body.replace(mention, parsed.upstream_id)
+            elif mention.kind == COMPARED_ID:
+                body.replace(mention, None)  # the answer does not depend on it
+            else:
+                return _not_found(mention)
+        return None
+
+    def resolve(self, exchange: Exchange, stored: StoredCall) -> Reason | None:
+        """Pin a call to the host that stores `client_id`. Return a rejection reason or None."""
         parsed = parse_id(stored.client_id)
         if parsed is None:
             return Reason.RESPONSE_NOT_FOUND
@@ -141,18 +194,18 @@ class StoredResponses:
     ) -> None:
         """Start rewriting the IDs in a local host's response. `done` means the body is complete."""
         has_body = exchange.request.method != b"HEAD" and head.status != 204
-        if not has_body or not 200 <= head.status < 300:
+        if stored.signs is None or not has_body or not 200 <= head.status < 300:
             return
         owner = owner_of(exchange)
         home = self._answering_host(exchange)
 
-        def replace(upstream_id: str) -> str:
+        def replace(upstream_id: str, is_item: bool) -> str:
             if upstream_id == stored.upstream_id:
                 return stored.client_id
-            return self._keys.sign(owner, home, upstream_id)
+            return self._keys.sign(owner, home, upstream_id, is_item=is_item)
 
         streamed = is_event_stream(first_value(head.lines, b"content-type"), EventStyle.RESPONSES)
-        stored.rewriter = IdRewriter(replace, streamed=streamed)
+        stored.rewriter = IdRewriter(replace, stored.signs, streamed=streamed)
         if not done and head.length >= 0:
             make_chunked(head)
 
@@ -170,19 +223,11 @@ class StoredResponses:
         )
 
 
-def _previous_id(body: HeldBody) -> str | None:
-    """Return `previous_response_id`, or None. Raises BadCall for other references."""
-    for name, message in _UNSUPPORTED.items():
-        if body.value(name) not in (MISSING, None):
-            raise BadCall(message, f"/{name}")
-    if body.has_item_reference:
-        raise BadCall(_ITEM_REFERENCE, "/input")
-    previous = body.value(_PREVIOUS)
-    if previous in (MISSING, None, ""):
-        return None
-    if not isinstance(previous, str):
-        raise BadCall(f"{_PREVIOUS} must be a string", f"/{_PREVIOUS}")
-    return previous
+def _not_found(mention: Mention) -> Reason:
+    """Return the reason for an id that is not the caller's. Raises BadCall for an item's id."""
+    if mention.kind == STORED_ITEM_ID:
+        raise BadCall(_ITEM_REFERENCE, pointer_to(mention.field))
+    return Reason.RESPONSE_NOT_FOUND
 
 
 def owner_of(exchange: Exchange) -> tuple[str, ...]:

@@ -1,8 +1,8 @@
 """Extracts token usage from a host's response as it is proxied."""
 
 import json
-from collections.abc import Mapping
-from dataclasses import dataclass
+import re
+from collections.abc import Collection, Mapping
 from typing import Final
 
 from smartgw.features.models.data.event_stream import EventStream, JsonLines
@@ -11,7 +11,19 @@ from smartgw.features.models.data.interruption import StreamEstimator
 from smartgw.features.models.data.operations import CallFormat, EventStyle
 from smartgw.features.models.data.output_counter import Clock, OutputCounter
 from smartgw.features.models.data.plan import cost
-from smartgw.routing.access_config import OUTPUT_TOKEN_RANGE, TokenWeights
+from smartgw.features.models.data.provider_fields import (
+    CLIENT_TOOLS,
+    IMPLICIT_TOOLS,
+    KNOWN_USAGE,
+    TOKEN_TOOLS,
+)
+from smartgw.features.models.data.token_counts import (
+    NO_TOKENS,
+    TokenCounts,
+    has_unknown_amounts,
+    tokens_of,
+)
+from smartgw.routing.access_config import TokenWeights
 
 _USAGE: Final = (b"usage",)
 _TYPE: Final = (b"type",)
@@ -22,6 +34,7 @@ _MESSAGE_USAGE: Final = (b"message", b"usage")
 _RESPONSE_USAGE: Final = (b"response", b"usage")
 _ERROR: Final = (b"error",)
 _RESPONSE_ERROR: Final = (b"response", b"error")
+_STATUS: Final = (b"status",)
 _CODE: Final = (b"code",)
 _MAX_ERROR_BYTES: Final = 1_024
 _FIELDS_BY_STYLE: Final = {
@@ -31,7 +44,7 @@ _FIELDS_BY_STYLE: Final = {
 }
 _DONE: Final = (b"done",)
 _DONE_REASON: Final = (b"done_reason",)
-_OLLAMA_COUNTS: Final = ((b"prompt_eval_count",), (b"eval_count",))
+_OLLAMA_COUNTS: Final = ((b"prompt_eval_count",), (b"prompt_eval_cached_count",), (b"eval_count",))
 _OLLAMA_FIELDS: Final = frozenset((*_OLLAMA_COUNTS, _DONE, _DONE_REASON, _ERROR))
 _END_MARKERS: Final = {
     EventStyle.CHAT: (b"[DONE]",),
@@ -42,28 +55,31 @@ _END_MARKERS: Final = {
 _FINAL_EVENT_TYPES: Final = frozenset(
     (b"response.completed", b"response.incomplete", b"response.failed")
 )
-
-
-@dataclass(frozen=True, slots=True)
-class TokenCounts:
-    """The tokens used by a call. `cached` is included in `input`."""
-
-    input: int
-    cached: int
-    output: int
-
-
-_NO_TOKENS: Final = TokenCounts(0, 0, 0)
+_UNFINISHED: Final = (b'"queued"', b'"in_progress"')
+_UNPAID_TOOLS: Final = "|".join(sorted(CLIENT_TOOLS | TOKEN_TOOLS)).encode()
+_TOOL_USE: Final = re.compile(
+    rb'"type": ?"(?:server_tool_use|(?!(?:%b)_(?:tool_)?call")\w++(?<=_call))"' % _UNPAID_TOOLS
+)
+"""Shows that the provider has run a paid tool. Generated text has escaped quotes."""
+_MAX_TOOL_USE_BYTES: Final = 64
 
 
 class Settlement:
-    """The final cost of a call. `tokens` is None if the host reported no valid usage."""
+    """The final cost of a call.
 
-    __slots__ = ("tokens", "units")
+    Attributes:
+        tokens: None if the host reported no valid usage.
+        is_partial: whether the provider bills for more than `tokens`.
+    """
 
-    def __init__(self, units: int, tokens: TokenCounts | None = None) -> None:
+    __slots__ = ("is_partial", "tokens", "units")
+
+    def __init__(
+        self, units: int, tokens: TokenCounts | None = None, *, is_partial: bool = False
+    ) -> None:
         self.units = units
         self.tokens = tokens
+        self.is_partial = is_partial
 
 
 REFUSED: Final = Settlement(1)
@@ -77,31 +93,6 @@ def is_event_stream(content_type: bytes | None, style: EventStyle) -> bool:
     return media_type.strip().lower() == expected
 
 
-def tokens_of(call: CallFormat, usage: Mapping[str, object]) -> TokenCounts | None:
-    """Return the token counts in a `usage` object, or None if it is invalid."""
-    total, prompt = usage.get("total_tokens"), usage.get(call.input)
-    if prompt is None and not call.output:
-        prompt = total
-    details: object = usage if call.cached else None
-    for name in call.cached:
-        details = details.get(name) if isinstance(details, Mapping) else None
-    required = (prompt, usage.get(call.output) if call.output else 0)
-    optional = (total, details, *(usage.get(name) for name in call.extra_inputs))
-    counts = (*required, *(0 if count is None else count for count in optional))
-    valid_counts = [
-        count for count in counts if type(count) is int and 0 <= count <= OUTPUT_TOKEN_RANGE[-1]
-    ]
-    if len(valid_counts) < len(counts):
-        return None
-    input_tokens, output, total_tokens, cached, *extra_inputs = valid_counts
-    input_tokens += sum(extra_inputs)
-    # Some hosts exclude reasoning tokens from the output count.
-    output = max(output, total_tokens - input_tokens)
-    if not input_tokens + output:
-        return None
-    return TokenCounts(input_tokens, cached if cached <= input_tokens else 0, output)
-
-
 class UsageReader:
     """Extracts usage from the response to a call.
 
@@ -110,7 +101,9 @@ class UsageReader:
         error: the HTTP status in the stream's first error event, 0 if that event has no status, or
             None if there was no error event.
         reported: whether the host has reported any usage, valid or not.
+        runs_on: whether the response says that the work continues in the background.
         known: the most recent valid usage.
+        is_partial: whether the provider bills for more than `known`.
         completions: the number of usage reports in a stream from llama.cpp, which sends one for
             each completion. 0 for other responses.
         summed: the sum of those reports.
@@ -125,6 +118,7 @@ class UsageReader:
         hides: bool = False,
         clock: Clock | None = None,
         estimator: StreamEstimator | None = None,
+        paid_tools: Collection[str] = (),
     ) -> None:
         """Create a reader.
 
@@ -132,14 +126,23 @@ class UsageReader:
             hides: whether to hide usage-only events from the client.
             clock: used to time the first token of a stream.
             estimator: counts the output if an interrupted stream may cost less than it reserved.
+            paid_tools: the call's tools that the provider bills apart from the call's tokens.
         """
         self.ended = False
         self.error: int | None = None
         self.estimator = estimator
         self.reported = False
+        self.runs_on = False
         self.known: TokenCounts | None = None
+        # Only a tool that the model calls, in one of these formats, shows whether it has run.
+        shows_tool_use = call.style is EventStyle.MESSAGES or call.style is EventStyle.RESPONSES
+        self.is_partial = bool(paid_tools) and not (
+            shows_tool_use and IMPLICIT_TOOLS.isdisjoint(paid_tools)
+        )
+        self._watches_tools = bool(paid_tools)
+        self._overlap = b""
         self.completions = 0
-        self.summed = _NO_TOKENS
+        self.summed = NO_TOKENS
         self.output: OutputCounter | None = estimator or (
             OutputCounter(call.style, streamed=streamed, clock=clock) if call.output else None
         )
@@ -153,7 +156,7 @@ class UsageReader:
             self._fields = JsonFieldReader(
                 _OLLAMA_FIELDS
                 if call.style is EventStyle.OLLAMA
-                else frozenset((_USAGE, _TIMINGS, _ERROR_TYPE))
+                else frozenset((_USAGE, _TIMINGS, _ERROR_TYPE, _STATUS))
             )
         elif call.style is EventStyle.OLLAMA:
             self._events = JsonLines(_OLLAMA_FIELDS, self._on_event)
@@ -186,17 +189,21 @@ class UsageReader:
     def estimate(self) -> TokenCounts | None:
         """Return what an interrupted stream has used, or None if it costs its reservation."""
         estimator = self.estimator
-        if estimator is None or (output := estimator.max_output()) is None:
+        if estimator is None or self.is_partial or (output := estimator.max_output()) is None:
             return None
         # A server that counts the prompt only at the end starts its stream with 0 or a low guess.
-        known = self.known or _NO_TOKENS
+        known = self.known or NO_TOKENS
         prompt = max(known.input, estimator.prompt)
-        return TokenCounts(prompt, known.cached, max(known.output, output))
+        return TokenCounts(prompt, known.cached, max(known.output, output), known.cache_write)
 
     def feed(self, payload: bytes) -> bytes:
         """Parse the next chunk of the body, and return the bytes to forward to the client."""
         if self.output is not None:
             self.output.feed(payload)
+        if self._watches_tools and not self.is_partial:
+            data = self._overlap + payload
+            self._overlap = data[-_MAX_TOOL_USE_BYTES:]
+            self.is_partial = _TOOL_USE.search(data) is not None
         if self._events is not None:
             return self._events.feed(payload)
         assert self._fields is not None
@@ -212,6 +219,8 @@ class UsageReader:
             self._record_ollama_usage(self._fields.found)
         elif self._fields.is_complete:
             self._record_usage(_parse_value(self._fields.found.get(_USAGE)))
+            self.runs_on = self._fields.found.get(_STATUS) in _UNFINISHED
+            self._valid = self._valid and not self.runs_on
         return b""
 
     def _on_event(self, data: bytes, found: Mapping[tuple[bytes, ...], bytes]) -> bool:
@@ -230,11 +239,7 @@ class UsageReader:
             self._record_usage(usage)
             if _TIMINGS in found and isinstance(usage, dict) and (tokens := self.tokens):
                 self.completions += 1
-                self.summed = TokenCounts(
-                    input=self.summed.input + tokens.input,
-                    cached=self.summed.cached + tokens.cached,
-                    output=self.summed.output + tokens.output,
-                )
+                self.summed = self.summed.plus(tokens)
             choices = found.get(_CHOICES, b"[]").translate(None, b" \t\r\n")
             return isinstance(usage, dict) and choices in (b"[]", b"null")
         kind = found.get(_TYPE, b"").strip(b'"')
@@ -252,9 +257,8 @@ class UsageReader:
         """Merge a partial usage update from a `messages` stream into the running totals."""
         if isinstance(usage, dict):
             new = {name: value for name, value in usage.items() if value is not None}
-            call = self._call
-            counted = (call.input, call.output, *call.extra_inputs, "total_tokens")
-            self._merged |= {name: new[name] for name in counted if name in new}
+            self.is_partial = self.is_partial or has_unknown_amounts(self._call, new)
+            self._merged |= {name: new[name] for name in new if name in KNOWN_USAGE}
             self._complete = self._complete or (last and bool(new))
             self._record_usage(self._merged)
             self._valid = self._valid and self._complete
@@ -266,7 +270,7 @@ class UsageReader:
                 {path[0].decode(): _parse_value(found.get(path, b"0")) for path in _OLLAMA_COUNTS}
             )
         elif found.get(_DONE_REASON) == b'"load"':  # the call had no prompt
-            self.known = _NO_TOKENS
+            self.known = NO_TOKENS
             self._valid = True
 
     def _record_usage(self, usage: object) -> None:
@@ -274,6 +278,7 @@ class UsageReader:
             tokens = tokens_of(self._call, usage)
             self._valid = tokens is not None
             self.known = tokens or self.known
+            self.is_partial = self.is_partial or has_unknown_amounts(self._call, usage)
         self.reported = self.reported or usage is not None
 
 
@@ -349,9 +354,14 @@ def settle(
             # When one prompt fails, the stream stops without the usage of unfinished completions.
             tokens = _sum_of_completions(usage, prompts) if usage.ended else None
         else:
-            tokens = TokenCounts(tokens.input, tokens.cached, max(tokens.output, output.pieces))
-    if tokens is not None:
-        return Settlement(cost(weights, tokens.input, tokens.cached, tokens.output), tokens)
+            tokens = TokenCounts(
+                tokens.input, tokens.cached, max(tokens.output, output.pieces), tokens.cache_write
+            )
+    if usage is not None and tokens is not None:
+        units = cost(weights, tokens.input, tokens.cached, tokens.output)
+        if usage.is_partial:
+            return Settlement(max(units, reserved), tokens, is_partial=True)
+        return Settlement(units, tokens)
     if prompts > 1 and usage is not None and usage.rejected_one_prompt:
         return Settlement(reserved)
     if complete and _is_refusal(status) and not (usage and usage.reported):

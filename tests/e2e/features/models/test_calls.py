@@ -55,17 +55,17 @@ def test_call_is_reserved_rewritten_and_settled(metered: BudgetGateway) -> None:
     assert response.status == 200
     assert json.loads(response.body)["usage"]["total_tokens"] == 5
     (received,) = received_requests(host)
-    assert json.loads(received.body) == {**CHAT_REQUEST, "max_tokens": 4096}
+    assert json.loads(received.body) == {**CHAT_REQUEST, "max_tokens": 5000}
     assert received.body.startswith(json.dumps(CHAT_REQUEST)[:-1].encode())
     assert received.header("accept-encoding") == "identity"
-    assert response.header("x-smartgw-output-cap") == "4096"
+    assert response.header("x-smartgw-output-cap") == "5000"
     assert response.header("x-ratelimit-identity-limit") == "20000"
-    assert response.header("x-ratelimit-identity-remaining") == str(20_000 - 4_176)
+    assert response.header("x-ratelimit-identity-remaining") == str(20_000 - 5_080)
     names = [entry.partition(";")[0] for entry in response.header("ratelimit").split(", ")]
     assert names == ['"app"', '"caller-units"', '"app-units"']
     (line,) = metered.log_entries_for(response)
     tokens = {
-        "reserved_units": 4176,
+        "reserved_units": 5080,
         "units": 5,
         "input_tokens": 2,
         "cached_tokens": 0,
@@ -176,7 +176,7 @@ def test_the_added_cap_fits_the_models_context(metered: BudgetGateway, chunked: 
         else:
             connection.reply(error, "400 Bad Request")
 
-    host = metered.app(per_request(vllm))
+    host = metered.app(per_request(vllm), llm={"output": 4096})
     corrected = metered.call(host, CHAT_REQUEST)
     assert (corrected.status, corrected.header("x-smartgw-output-cap")) == (200, "96")
     assert [json.loads(request.body)["max_tokens"] for request in received_requests(host)] == [
@@ -248,7 +248,7 @@ def test_host_failure_before_response_costs_nothing(metered: BudgetGateway) -> N
     host.upstream.kill()
     answers = [metered.call(host, CHAT_REQUEST) for _ in range(4)]
     assert [response.status for response in answers] == [200] * 4
-    assert costs(metered, *answers) == [(4176, 5)] * 4
+    assert costs(metered, *answers) == [(5080, 5)] * 4
     other.upstream.kill()
     failed = metered.call(host, CHAT_REQUEST)
     assert failed.status in (502, 503, 504)

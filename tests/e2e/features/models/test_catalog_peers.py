@@ -88,7 +88,7 @@ def test_peer_serves_compressed_call(clusters: Federation) -> None:
         hostname, CHAT, "POST", "Content-Encoding: gzip", body=body
     )
     call = json.loads(answer.body)["call"]
-    assert (call["prompt"], call["max_tokens"]) == (prompt, 4_096)
+    assert (call["prompt"], call["max_tokens"]) == (prompt, -1)
 
 
 def test_peer_charges_catalog_budgets(clusters: Federation) -> None:

@@ -129,7 +129,7 @@ def test_one_command_adds_a_fallback(
     (request,) = site.requests
     assert (request.raw_target.decode(), request.header(header)) == (path, value)
     assert request.header("anthropic-version") == "1"
-    assert json.loads(request.body) == {"model": "big", "max_tokens": 4096}
+    assert json.loads(request.body) == {"model": "big"}
     for text in (b"mine", b"127.0.0.1", b"smartgw", app.encode()):
         assert text not in request.head.lower()
     assert not answer.header_values("openai-organization")

@@ -406,17 +406,16 @@ def small_context(models: Models, *, history: int = 0) -> Behavior:
 
 @pytest.mark.parametrize("host", ["a", "far"])
 @pytest.mark.parametrize(("path", "fields"), [("/v1/responses", {}), (CHAT, {"store": True})])
-def test_a_stored_call_is_not_sent_again_to_correct_its_cap(
+def test_the_cap_of_a_stored_call_is_corrected(
     models: Models, host: str, path: str, fields: dict[str, Any]
 ) -> None:
     hostname = models.catalog(host, "b")
     models.failing[host] = small_context(models)
     answer, hosts = models.call(hostname, path, **fields)
-    assert (answer.status, answer.header("x-should-retry"), hosts) == (400, "true", [host])
-    answer, hosts = models.call(hostname, path, **fields)
-    assert (answer.status, answer.header("x-smartgw-output-cap"), hosts) == (200, "990", [host])
+    assert (answer.status, answer.header("x-smartgw-output-cap")) == (200, "990")
+    assert hosts == [host, host]
     assert models.route(hostname, path, user="another call", **fields) == (200, [host])
-    assert models.spent(hostname, HOSTS[host]) == 1 + 2 * USED
+    assert models.spent(hostname, HOSTS[host]) == 2 * USED
 
 
 @pytest.mark.parametrize("host", ["a", "far"])
@@ -452,10 +451,8 @@ def test_a_conversation_fits_a_small_context(models: Models, host: str) -> None:
     assert models.route(hostname) == (200, [host])
     first, _ = models.call(hostname, "/v1/responses")
     turn = {"previous_response_id": json.loads(first.body)["id"]}
-    assert models.route(hostname, "/v1/responses", **turn) == (200, [host])
     models.failing[host] = small_context(models, history=900)
-    assert models.route(hostname, "/v1/responses", **turn) == (400, [host])
-    assert models.route(hostname, "/v1/responses", **turn) == (200, [host])
+    assert models.route(hostname, "/v1/responses", **turn) == (200, [host, host])
     sent = models.received[-1][1]
     assert (sent["previous_response_id"], sent["max_output_tokens"]) == ("resp_1", 90)
     assert sent["cache_salt"]
@@ -470,7 +467,7 @@ def test_a_learned_limit_stays_with_its_deployment(models: Models) -> None:
     assert models.route(hostname) == (200, ["a", "b"])
     small, large = (body["max_tokens"] for _, body in models.received)
     assert small < 1_000
-    assert large == 4_096
+    assert large == 32_768
     assert models.spent(hostname) == 2 * USED
 
 

@@ -39,7 +39,7 @@ def metered(tmp_path_factory: pytest.TempPathFactory) -> Iterator[BudgetGateway]
 
 @pytest.fixture(scope="module", autouse=True)
 def host(metered: BudgetGateway) -> Host:
-    host = metered.app(serve, callers=["anyone", "keys"], exposure="public")
+    host = metered.app(serve, callers=["anyone", "keys"], exposure="public", llm={"output": 4096})
     models = {name: [{"id": "gpu", "app": host.app}] for name in ("small:latest", "small:70b")}
     metered.put("team", catalog={"models": models}, callers=["anyone", "keys"])
     return host
@@ -52,10 +52,11 @@ def call(metered: BudgetGateway, path: str = "/api/generate", **fields: Any) -> 
 
 def test_server_settings_are_cleared(metered: BudgetGateway, host: Host) -> None:
     options = {"num_ctx": 10**6, "num_gpu": 0, "seed": 1, "num_predict": -1}
-    assert call(metered, keep_alive=0, options=options).status == 200
+    assert call(metered, keep_alive=0, runner="mlx", options=options).status == 200
     assert json.loads(host.upstream.requests[-1].body) == {
         "model": "small:latest",
         "keep_alive": None,
+        "runner": None,
         "options": {"seed": 1, "num_predict": 4096},
     }
 

@@ -15,6 +15,7 @@ NOTHING_PROCESSED = {
     AttemptFailure.UNPROCESSED,
     AttemptFailure.NOT_SERVED,
     AttemptFailure.TUNNEL_REFUSED,
+    AttemptFailure.CAP_REFUSED,
 }
 
 
@@ -40,7 +41,7 @@ def test_a_read_is_sent_again_after_failures_of_tunnels_hosts_and_clusters() -> 
 
 
 def test_an_inference_call_is_sent_again_only_if_its_server_has_stopped_working_on_it() -> None:
-    more = {AttemptFailure.TUNNEL_LOST, AttemptFailure.MODEL_FAILED, AttemptFailure.CAP_REFUSED}
+    more = {AttemptFailure.TUNNEL_LOST, AttemptFailure.MODEL_FAILED}
     assert retried(RequestKind.REPEATABLE, Replay.READY) == NOTHING_PROCESSED | more
 
 

@@ -17,7 +17,8 @@ from smartgw.features.models.data.body_reader import (
 )
 from smartgw.features.models.data.held_body import HeldBody
 from smartgw.features.models.data.operations import FORMATS
-from smartgw.features.models.data.usage import TokenCounts, UsageReader
+from smartgw.features.models.data.token_counts import TokenCounts
+from smartgw.features.models.data.usage import UsageReader
 from smartgw.routing.access_config import LlmConfig
 from smartgw_hosts.protocol.strict_json import parse_object
 

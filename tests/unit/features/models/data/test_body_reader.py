@@ -27,8 +27,8 @@ def test_a_part_inherits_nothing_from_the_one_before_it():
 
 def test_an_item_with_content_does_not_hide_a_reference_after_it():
     items = [{"id": "a", "content": "b"}, {"id": "c"}]
-    assert not read(json.dumps({"input": items[:1]}).encode(), RESPONSES).has_item_reference
-    assert read(json.dumps({"input": items}).encode(), RESPONSES).has_item_reference
+    assert not read(json.dumps({"input": items[:1]}).encode(), RESPONSES).has_unsigned_reference
+    assert read(json.dumps({"input": items}).encode(), RESPONSES).has_unsigned_reference
 
 
 def test_a_name_is_checked_for_each_position_and_each_call():

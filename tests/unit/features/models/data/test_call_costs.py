@@ -25,7 +25,7 @@ def format_of(name: str) -> CallFormat:
     return FORMATS[f"/v1/{name}".encode()]
 
 
-def plan_call(operation: str, body: dict[str, Any], budget: int | None = None) -> CallPlan:
+def plan_call(operation: str, body: dict[str, Any], budget: int | None = 16_000) -> CallPlan:
     call = format_of(operation)
     held = HeldBody(layout=call.layout)
     held.feed(json.dumps(body).encode())
@@ -124,6 +124,20 @@ def test_all_output_is_reserved(operation: str, fields: dict[str, Any], output: 
 def test_a_limit_that_some_engines_ignore_does_not_replace_the_cap() -> None:
     assert plan_call(CHAT, {"n_predict": 1}).changes == {"max_tokens": 4_096}
     assert plan_call("completions", {"max_completion_tokens": 1}).changes == {"max_tokens": 16}
+
+
+@pytest.mark.parametrize("operation", [CHAT, "completions", "responses", "messages"])
+@pytest.mark.parametrize("body", [{}, {"max_tokens": -1}, {"n_predict": -1}, {"min_tokens": 9}])
+def test_a_call_without_a_budget_is_not_capped(operation: str, body: dict[str, Any]) -> None:
+    found = plan_call(operation, body, budget=None)
+    assert (found.cap, found.changes, found.adds_cap) == (None, {}, False)
+
+
+@pytest.mark.parametrize(
+    ("budget", "cap"), [(1_064, 1_000), (10_000, 4_096), (100_000, 25_000), (10**9, 32_768)]
+)
+def test_the_default_cap_grows_with_the_budget(budget: int, cap: int) -> None:
+    assert plan_call("responses", {}, budget).changes == {"max_output_tokens": cap}
 
 
 def test_the_default_cap_fits_the_budget_for_all_prompts() -> None:

@@ -178,7 +178,7 @@ def test_prices_survive_a_record() -> None:
     access = read_access_config({"protocol": "llm", "llm": {"prices": {"m": {"input": 0.018751}}}})
     assert access is not None
     assert access.llm is not None
-    assert access.llm.prices == (("m", 18_751, 18_751, 0),)
+    assert access.llm.prices == (("m", 18_751, 18_751, 18_751, 0),)
     assert read_access_config(write_access_config(access)) == access
 
 

@@ -7,7 +7,6 @@ from smartgw.features.models.data.cap_refusal import (
     MAX_ENTRIES,
     CapKey,
     CapLimits,
-    KnownLimits,
     ReportedLimits,
     fit_limits,
 )
@@ -16,54 +15,41 @@ from smartgw.routing.access_config import TokenWeights
 
 KEY = CapKey("default", "catalog", b"alice", "gpu", "stable", "llama")
 SMALL = ReportedLimits(context=4_096)
-REJECTED = 1
-OTHER = 2
 
 
-def fitted(
-    reported: ReportedLimits, prompt: int, fingerprint: int | None, *, is_chat: bool = True
-) -> CallPlan:
+def fitted(reported: ReportedLimits, prompt: int, *, is_chat: bool = True) -> CallPlan:
     plan = CallPlan(
         prompt, 4_096, prompt + 4_096, {"max_tokens": 4_096}, adds_cap=True, cap_field="max_tokens"
     )
-    known = KnownLimits(reported, fingerprint=REJECTED, cap=77, expires=0.0)
-    return fit_limits(
-        plan, known, TokenWeights(), fingerprint=fingerprint, has_history=False, is_chat=is_chat
-    )
+    return fit_limits(plan, reported, TokenWeights(), is_chat=is_chat)
 
 
 @pytest.mark.parametrize(
-    ("reported", "prompt", "fingerprint", "cap"),
+    ("reported", "prompt", "cap"),
     [
-        pytest.param(SMALL, 96, None, 4_000, id="short prompt"),
-        pytest.param(SMALL, 3_000, None, 4_096, id="long prompt that can be corrected exactly"),
-        pytest.param(SMALL, 96, OTHER, 4_000, id="short stored call"),
-        pytest.param(SMALL, 6_000, OTHER, 548, id="stored call estimated above the context"),
-        pytest.param(SMALL, 96, REJECTED, 77, id="the client's retry"),
-        pytest.param(ReportedLimits(output=500), 96, None, 500, id="output limit"),
-        pytest.param(ReportedLimits(10**6, 10**6), 96, OTHER, 4_096, id="never raised"),
+        pytest.param(SMALL, 96, 4_000, id="short prompt"),
+        pytest.param(SMALL, 3_000, 4_096, id="long prompt that can be corrected exactly"),
+        pytest.param(ReportedLimits(output=500), 96, 500, id="output limit"),
+        pytest.param(ReportedLimits(10**6, 10**6), 96, 4_096, id="never raised"),
     ],
 )
-def test_the_cap_and_its_reservation_fit(
-    reported: ReportedLimits, prompt: int, fingerprint: int | None, cap: int
-) -> None:
-    plan = fitted(reported, prompt, fingerprint)
+def test_the_cap_and_its_reservation_fit(reported: ReportedLimits, prompt: int, cap: int) -> None:
+    plan = fitted(reported, prompt)
     assert (plan.changes, plan.reserved) == ({"max_tokens": cap}, prompt + cap)
 
 
 def test_only_chat_calls_get_the_newer_field() -> None:
     reported = ReportedLimits(newer_field=True)
-    assert fitted(reported, 96, OTHER).changes == {"max_completion_tokens": 4_096}
-    assert fitted(reported, 96, OTHER, is_chat=False).changes == {"max_tokens": 4_096}
+    assert fitted(reported, 96).changes == {"max_completion_tokens": 4_096}
+    assert fitted(reported, 96, is_chat=False).changes == {"max_tokens": 4_096}
 
 
 def test_limits_accumulate_for_one_caller_and_expire() -> None:
     limits = CapLimits()
-    limits.learn(KEY, ReportedLimits(newer_field=True), fingerprint=None, cap=1, now=0.0)
-    limits.learn(KEY, SMALL, fingerprint=None, cap=1, now=0.0)
+    limits.learn(KEY, ReportedLimits(newer_field=True), now=0.0)
+    limits.learn(KEY, SMALL, now=0.0)
     known = limits.get(KEY, now=1.0)
-    assert known is not None
-    assert known.reported == ReportedLimits(context=4_096, newer_field=True)
+    assert known == ReportedLimits(context=4_096, newer_field=True)
     assert limits.get(KEY._replace(caller=b"bob"), now=1.0) is None
     assert limits.get(KEY, now=LIFETIME_SECONDS) is None
 
@@ -72,6 +58,6 @@ def test_the_oldest_limits_are_evicted() -> None:
     limits = CapLimits()
     keys = [KEY._replace(model=str(number)) for number in range(MAX_ENTRIES + 1)]
     for key in keys:
-        limits.learn(key, SMALL, fingerprint=None, cap=1, now=0.0)
+        limits.learn(key, SMALL, now=0.0)
     assert limits.get(keys[0], now=0.0) is None
     assert limits.get(keys[1], now=0.0) is not None

@@ -13,7 +13,10 @@ from smartgw.features.models.data.held_body import HeldBody
 from smartgw.features.models.data.layouts import RESPONSES
 from smartgw.features.models.data.response_ids import (
     MAX_UPSTREAM_ID,
+    RESPONSE_AND_ITEM_IDS,
+    RESPONSE_IDS,
     Home,
+    IdPaths,
     IdRewriter,
     ResponseKeys,
     parse_id,
@@ -56,8 +59,8 @@ def test_the_second_key_verifies_but_does_not_sign() -> None:
     assert not accepts(ResponseKeys([OLD]), both.sign(OWNER, HOME, "r"))
 
 
-def rewritten(body: bytes, size: int, *, streamed: bool) -> bytes:
-    rewriter = IdRewriter(lambda text: "signed-" + text.encode().hex(), streamed=streamed)
+def rewritten(body: bytes, size: int, *, streamed: bool, paths: IdPaths = RESPONSE_IDS) -> bytes:
+    rewriter = IdRewriter(lambda text, _: "signed-" + text.encode().hex(), paths, streamed=streamed)
     parts = [rewriter.feed(body[at : at + size]) for at in range(0, len(body), size)]
     return b"".join(parts) + rewriter.finish()
 
@@ -101,6 +104,34 @@ def test_only_the_ids_of_a_response_change_in_a_stream(
     assert rewritten(stream(event), size, streamed=True) == stream(signed(expected, "response_id"))
 
 
+@pytest.mark.parametrize("size", [1, 70, 10_000])
+@pytest.mark.parametrize("separators", [(",", ":"), (", ", ": ")])
+def test_an_item_has_one_id_throughout_a_stream(size: int, separators: tuple[str, str]) -> None:
+    def stream(item_id: str) -> list[bytes]:
+        item = {"id": item_id, "content": [{"id": "msg_1", "text": '"item_id":"msg_1"'}]}
+        events = [
+            {"item": item},
+            {"item_id": item_id, "delta": '"item_id":"msg_1"'},
+            {"response": {"output": [item], "tools": [{"id": "msg_1"}]}},
+        ]
+        return [
+            b"data: %b\n\n" % json.dumps(event, separators=separators).encode() for event in events
+        ]
+
+    sent, expected = stream("msg_1"), stream("signed-" + b"msg_1".hex())
+    for before, after in zip([*sent, b"".join(sent)], [*expected, b"".join(expected)], strict=True):
+        assert rewritten(before, size, streamed=True, paths=RESPONSE_AND_ITEM_IDS) == after
+        assert rewritten(before, size, streamed=True) == before
+
+
+@pytest.mark.parametrize(("own", "prefix"), [("rs_1", "rs_"), ("resp_1", "resp_"), ("1", "item_")])
+def test_an_items_id_keeps_its_prefix(own: str, prefix: str) -> None:
+    keys = ResponseKeys([OLD])
+    text = keys.sign(OWNER, HOME, own, is_item=True)
+    assert text.startswith(prefix)
+    assert accepts(keys, text)
+
+
 @pytest.mark.parametrize("body", [b'{"id": "cut', b'{"id": "\\x"}', b"<html>", b'{"id": ""}'])
 def test_non_id_content_passes_unchanged(body: bytes) -> None:
     assert rewritten(body, 3, streamed=False) == body
@@ -108,7 +139,7 @@ def test_non_id_content_passes_unchanged(body: bytes) -> None:
 
 def test_an_endless_id_is_not_buffered() -> None:
     body = b'{"id": "' + b"x" * (MAX_UPSTREAM_ID + 1)
-    assert IdRewriter(str.upper, streamed=False).feed(body) == body
+    assert IdRewriter(lambda text, _: text.upper(), RESPONSE_IDS, streamed=False).feed(body) == body
 
 
 @pytest.mark.parametrize(
@@ -128,7 +159,7 @@ def test_references_to_stored_items_are_found(item: object, is_reference: bool) 
     body = HeldBody(layout=RESPONSES)
     body.feed(json.dumps({"input": [{"role": "user", "content": "a"}, item]}).encode())
     body.finish()
-    assert body.has_item_reference is is_reference
+    assert body.has_unsigned_reference is is_reference
 
 
 def test_a_conversation_changes_models_only_within_the_app_that_stores_it() -> None:
