@@ -11,12 +11,12 @@ from pathlib import Path
 
 from tests.support.processes.servers import Server, find_binary
 
-RELEASED_BEFORE = "2027-01-01T00:00:00Z"
+RELEASED_BEFORE = "2027-01-09T00:00:00Z"
 """uv and npm ignore later releases, which pins indirect dependencies. Update it with the pins."""
 
 ANTHROPIC = "anthropic==2.25.0"
 GGUF = "gguf==0.19.0"
-OPENAI = "openai==3.77.0"
+OPENAI = "openai==3.80.0"
 
 
 def _pip_install(python: str | Path, packages: Sequence[str | Path], *options: str) -> None:
