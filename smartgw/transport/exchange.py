@@ -28,6 +28,7 @@ from smartgw.telemetry.labels import TokenKind
 from smartgw.telemetry.model_counts import CallReport
 from smartgw.telemetry.traces import Trace
 from smartgw.transport.client_address import ClientAddress
+from smartgw.transport.delivery import Delivery
 from smartgw.transport.headers import first_value
 from smartgw.transport.limit_headers import LimitHeaders
 from smartgw_hosts import write_guard as guard
@@ -136,6 +137,10 @@ class Downstream(ABC):
     def end_upload(self, exchange: Exchange) -> None:
         """Release an answered exchange. If its request is incomplete, stop the client."""
         return
+
+    def track_delivery(self) -> Delivery | None:
+        """Start to measure how much of the current response arrives, if that is possible."""
+        return None
 
     def when_flushed(self, callback: Callable[[], None]) -> None:
         """Call `callback` once an ended response no longer waits for HTTP/2 flow control."""

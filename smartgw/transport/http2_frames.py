@@ -42,6 +42,7 @@ class ReceivedFrames:
         incomplete: a head or a frame other than DATA has begun. These have their own deadlines.
         error: the code of the connection error that a frame has caused, or 0.
         requests: maximum number of requests in the next event loop iteration.
+        resets: the streams that the client has reset, until the caller clears this list.
     """
 
     __slots__ = (
@@ -55,12 +56,14 @@ class ReceivedFrames:
         "error",
         "incomplete",
         "requests",
+        "resets",
     )
 
     def __init__(self) -> None:
         self.error = 0
         self.incomplete = True
         self.requests = INITIAL_REQUESTS
+        self.resets: list[int] = []
         self._partial_header = b""
         self._left = _PREFACE
         # The preface also counts as incomplete until a frame follows it.
@@ -119,6 +122,8 @@ class ReceivedFrames:
         yet.
         """
         still_open = self._open
+        if kind == _RST_STREAM:
+            self.resets.append(stream)
         if kind == _PRIORITY:
             if not stream:
                 self.error = _PROTOCOL_ERROR  # RFC 9113 6.3

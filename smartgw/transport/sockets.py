@@ -165,6 +165,29 @@ def tcp_state(transport: BufferedWriter) -> TcpState:
     )
 
 
+# `tcpi_state`, `_last_data_sent` and `_bytes_acked`.
+_TCP_DELIVERY = struct.Struct("=B43xI72xQ")
+_PEER_IS_THERE = frozenset((1, 4, 5))  # TCP_ESTABLISHED, TCP_FIN_WAIT1 and TCP_FIN_WAIT2
+_STALLED_MS = 2_000
+
+
+def delivered_bytes(transport: BufferedWriter, *, is_closing: bool) -> int | None:
+    """Return the bytes that the other side has acknowledged, or None if that is unknown.
+
+    With `is_closing`, this includes what the kernel will still send to a peer that is reading.
+    """
+    try:
+        sock = transport.get_extra_info("socket")
+        info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_DELIVERY.size)
+        state, ms_since_data, acked = _TCP_DELIVERY.unpack(info)
+        is_reading = state in _PEER_IS_THERE and ms_since_data < _STALLED_MS
+        if is_closing and is_reading and not resets_on_close(sock):
+            acked += int.from_bytes(fcntl.ioctl(sock.fileno(), _SIOCOUTQ, bytes(4)), sys.byteorder)
+    except OSError, AttributeError, ValueError, struct.error:
+        return None
+    return int(acked)
+
+
 def probe_connection(transport: BufferedWriter) -> None:
     """Send a TCP keepalive probe after each quiet second, and at once if one has already passed."""
     with contextlib.suppress(OSError, AttributeError, ValueError):

@@ -16,6 +16,8 @@ UNBUFFERED: Final = 1
 """The write buffer limit that pauses a protocol as soon as the socket is full. With 0, the event
 loop's TLS transports would pause while they are empty.
 """
+BYTES_WRITTEN: Final = "bytes_written"
+"""The extra info with the total of all writes to the socket, including those that still wait."""
 _MAX_UNREAD_BYTES: Final = 262_144
 
 
@@ -111,7 +113,7 @@ class BufferedWriter:
     BufferedWriter, as TLS transports do, to write through immediately.
     """
 
-    __slots__ = ("_buffered", "_flush_queue", "_posted", "_transport")
+    __slots__ = ("_buffered", "_flush_queue", "_posted", "_transport", "_written")
 
     def __init__(
         self, transport: asyncio.Transport, flush_queue: FlushQueue, *, buffered: bool = False
@@ -120,9 +122,11 @@ class BufferedWriter:
         self._flush_queue = flush_queue
         self._buffered = buffered
         self._posted = b""
+        self._written = 0
 
     def post(self, data: bytes) -> None:
         """Queue a small write, to be sent by the end of this event loop iteration."""
+        self._written += len(data)
         if self._buffered:
             self._transport.write(data)
         elif self._posted:
@@ -151,9 +155,11 @@ class BufferedWriter:
     def withdraw(self) -> bool:
         """Discard the posted data before it is sent, and return whether there was any."""
         posted, self._posted = self._posted, b""
+        self._written -= len(posted)
         return bool(posted)
 
     def write(self, data: bytes) -> None:
+        self._written += len(data)
         if self._posted and len(data) <= JOIN_LIMIT:
             data, self._posted = self._posted + data, b""
         elif self._posted:
@@ -161,6 +167,8 @@ class BufferedWriter:
         self._transport.write(data)
 
     def writelines(self, data: tuple[bytes, ...]) -> None:
+        for part in data:
+            self._written += len(part)
         if self._posted:
             data = (self._posted, *data)
             self._posted = b""
@@ -207,4 +215,6 @@ class BufferedWriter:
         return len(self._posted) + self._transport.get_write_buffer_size()
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
+        # Under TLS is another writer, whose count of the encrypted bytes replaces this default.
+        default = self._written if name == BYTES_WRITTEN else default
         return self._transport.get_extra_info(name, default)

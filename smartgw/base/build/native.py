@@ -82,6 +82,7 @@ MODULES = (
     "smartgw_hosts.http.tls",
     "smartgw_hosts.http.tls_client",
     "smartgw.proxy.https",
+    "smartgw.transport.delivery",
     "smartgw.transport.exchange",
     "smartgw.transport.exchange_handler",
     "smartgw.routing.consumer",

@@ -177,7 +177,7 @@ class ForwardAuthPlugin(Plugin):
         if result.status == 401 and self._sign_in is not None and _may_show_page(exchange):
             cookies = [line for name, line in named_lines if name == b"set-cookie"]
             location = b"Location: " + self._sign_in.location(exchange, routed)
-            return PluginAnswer(302, (location, *cookies), b"")
+            return PluginAnswer(302, (location, *cookies), is_sign_in=True)
         if not 200 <= result.status < 300:
             lines = [
                 line
@@ -186,7 +186,8 @@ class ForwardAuthPlugin(Plugin):
                 or (name != b"date" and not is_managed_response_header(name))
             ]
             cause = f"the login service responded with {result.status}"
-            return PluginAnswer(result.status, tuple(lines), result.body, cause)
+            is_sign_in = result.status < 500
+            return PluginAnswer(result.status, tuple(lines), result.body, cause, is_sign_in)
         if self._copy_headers:
             copied = [line for name, line in named_lines if name in self._copy_headers]
             change_request(exchange, routed, HeaderChanges(self._copy_headers, [], copied))

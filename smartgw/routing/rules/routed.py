@@ -18,12 +18,14 @@ class PluginAnswer:
     Attributes:
         lines: the header lines, without Content-Length.
         cause: why a guard refused the request or its login service failed, for `smartgw explain`.
+        is_sign_in: the response belongs to signing in, so the visitor has not been let in yet.
     """
 
     status: int
     lines: tuple[bytes, ...] = ()
     body: bytes = b""
     cause: str = ""
+    is_sign_in: bool = False
 
 
 class Encoder(Protocol):

@@ -19,6 +19,7 @@ from smartgw.base.fair_share import connection_key
 from smartgw.routing.clusters.peer_hello import PADDED_RESPONSE_BYTES
 from smartgw.transport import scheduling
 from smartgw.transport.client_address import serves_many_clients
+from smartgw.transport.delivery import Delivery, Outflow
 from smartgw.transport.downstream.last_resort import PROXY_NETWORK, connection_size
 from smartgw.transport.downstream.listener import (
     Listener,
@@ -118,6 +119,7 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         "_linger_end",
         "_listener",
         "_must_await_turn",
+        "_outflow",
         "_parsing",
         "_relay",
         "_response_chunked",
@@ -159,6 +161,7 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         self._response_has_length = True
         self._transport_gone = False  # the transport has closed, or has another protocol
         self._relay: UpgradeRelay | None = None  # set after an upgrade
+        self._outflow: Outflow | None = None  # created for the first large response
         self._is_new = True  # no request has begun to arrive
         self._must_await_turn = False  # the next request has to wait for its turn
 
@@ -275,6 +278,8 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         exchange = self.exchange
         if exchange is not None and not exchange.ended:
             self._handler.run(exchange, self._client_disconnected)
+        if self._outflow is not None:
+            self._outflow.close()
         self._stop_charging()
         self._listener.throttled.discard(connection_key(self.client_address.peer), self)
         self._listener.remove(self)
@@ -751,6 +756,11 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
         if self._response_chunked:
             self.transport.write(last_chunk(trailers))
         self._end(exchange)
+
+    def track_delivery(self) -> Delivery:
+        if self._outflow is None:
+            self._outflow = Outflow(self.transport)
+        return self._outflow.track()
 
     def _signal_truncation(self) -> None:
         """Make the coming abort a TCP reset, if a normal close would look like the body's end."""

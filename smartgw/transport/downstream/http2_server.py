@@ -19,6 +19,7 @@ from smartgw.base.client_ip import client_ip_key
 from smartgw.base.errors import PARSE_ERROR_REASONS, Reason
 from smartgw.base.fair_share import connection_key
 from smartgw.transport.client_address import ClientAddress, serves_many_clients
+from smartgw.transport.delivery import Delivery, Outflow
 from smartgw.transport.downstream.last_resort import PROXY_NETWORK, STREAM_BYTES, connection_size
 from smartgw.transport.downstream.listener import (
     Listener,
@@ -81,6 +82,7 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
 
     Attributes:
         deadline: when the listener calls `expire`. Streams have deadlines of their own.
+        outflow: follows the delivery of large responses, or None before the first.
         progressed: a request or body data has arrived since the end of the last turn.
         throttled: the connection is over a limit, or a request was refused because of load, so
             even its next batch of frames has to wait for a turn.
@@ -102,6 +104,7 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
         "deadline",
         "handler",
         "listener",
+        "outflow",
         "progressed",
         "retained_bytes",
         "throttled",
@@ -128,6 +131,7 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
         self._charged = 0  # the bytes that are charged to that address
         self._unsent_bytes = 0  # what was unsent at the last deadline, to detect progress
         self.retained_bytes = 0
+        self.outflow: Outflow | None = None
 
     # ---- asyncio.Protocol ----
 
@@ -183,6 +187,9 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
         if frames.error:
             self._terminate(frames.error)
             return
+        while frames.resets:
+            if (stream := self._streams.get(frames.resets.pop())) is not None:
+                stream.note_dropped()
         # Start the timeout when a head begins, and stop it when the head is complete. More bytes
         # of the same head must not restart it.
         head_deadline_is_set = self._head_deadline < NEVER
@@ -241,6 +248,8 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
             for scheduler in (self.listener.scheduler, self.listener.throttled):
                 scheduler.discard(connection_key(self.client_address.peer), self)
         self._end()
+        if self.outflow is not None:
+            self.outflow.close()
 
     # ---- received frames ----
 
@@ -512,6 +521,8 @@ class Http2Stream(TimedDownstream):
         "_bodyless_exchange",
         "_connection",
         "_delays_end",
+        "_delivery",
+        "_dropped",
         "_h2",
         "_head_bytes",
         "_largest_chunk",
@@ -535,6 +546,8 @@ class Http2Stream(TimedDownstream):
         self._bodyless_exchange: Exchange | None = None
         self.held = 0
         self._delays_end = False
+        self._delivery: Delivery | None = None
+        self._dropped = 0  # the bytes of the response that were still queued at a reset
         self._largest_chunk = 0
         self._head_bytes = 0  # the memory charged for the request head
         self._on_closed: Callable[[], None] | None = None  # set by `when_flushed`
@@ -721,9 +734,25 @@ class Http2Stream(TimedDownstream):
             relay.connection_lost(None)
         elif exchange is not None and not exchange.ended:
             self._connection.handler.run(exchange, self._connection.handler.downstream_lost)
+        if self._delivery is not None:
+            self._delivery.close_queue()
         on_closed, self._on_closed = self._on_closed, None
         if on_closed is not None:
             on_closed()
+
+    def track_delivery(self) -> Delivery:
+        connection = self._connection
+        if connection.outflow is None:
+            connection.outflow = Outflow(connection.transport)
+        self._delivery = connection.outflow.track(self._unwritten_bytes)
+        return self._delivery
+
+    def _unwritten_bytes(self) -> int:
+        return self._dropped or self._h2.queued_body_size(self.number)
+
+    def note_dropped(self) -> None:
+        """Note what is queued, before a reset makes the library forget it."""
+        self._dropped = self._unwritten_bytes()
 
     def when_flushed(self, callback: Callable[[], None]) -> None:
         """Call `callback` once the stream has closed, which means that its response was sent."""
@@ -849,6 +878,7 @@ class Http2Stream(TimedDownstream):
             # `retained_bytes`. Only `end_upload` adds it, and that has not run.
             self._largest_chunk = 0
         self._release()
+        self.note_dropped()
         self._h2.reset_stream(self.number, error)
         self._connection.flush_soon()
 

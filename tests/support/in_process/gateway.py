@@ -5,6 +5,7 @@ import contextlib
 import json
 import logging
 from collections.abc import AsyncIterator, Mapping
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import pytest
@@ -15,6 +16,7 @@ from smartgw.app import SmartGateway
 from smartgw.cli.main import main
 from smartgw.control.core import Core
 from smartgw.settings.model import settings_model
+from smartgw_hosts import keyfile
 from tests.support.api import issuer as issuing
 from tests.support.in_process.local_plane import until
 from tests.support.processes.servers import Nats, free_port
@@ -155,3 +157,15 @@ async def in_process_gateway(
                 yield gateway
         finally:
             await smart_gateway.stop()
+
+
+def gateway_with_https(folder: Path) -> contextlib.AbstractAsyncContextManager[InProcessGateway]:
+    """Run a gateway that also listens for HTTPS, and gets certificates from its built-in CA."""
+    key_file = folder / "encryption.seed"
+    keyfile.load_or_generate(key_file)
+    listen = {name: [f"127.0.0.1:{free_port()}"] for name in ("http", "https")}
+    return in_process_gateway(
+        {"acme.directories": ["local"], "domains.probe": False},
+        listen={**listen, "internal": f"127.0.0.1:{free_port()}"},
+        encryption={"key_file": str(key_file)},
+    )

@@ -209,6 +209,7 @@ async def test_every_error_is_counted_as_the_manual_says(sender: str) -> None:
     if sender == "a probe":
         gateway.proxy.answer_probe = lambda *_: b"{}"
     probes = 0
+    switched_off = (Reason.APP_SUSPENDED, Reason.APP_RETIRED, Reason.DOMAIN_PAUSED)
     for reason, error in ERROR_SPECS.items():
         exchange = start(gateway)
         if sender == "a peer":
@@ -218,7 +219,7 @@ async def test_every_error_is_counted_as_the_manual_says(sender: str) -> None:
         probes += is_probe
         if sender == "a peer" or is_probe:
             expected = []
-        elif 400 <= error.status < 500 or reason in (Reason.APP_SUSPENDED, Reason.DOMAIN_PAUSED):
+        elif 400 <= error.status < 500 or reason in switched_off:
             expected = [UsageSums(refusals=1)]
         else:
             page = 0 if error.status >= 500 else exchange.sent_bytes

@@ -380,7 +380,8 @@ class GateVisit:
 
     def _redirect(self, location: str, cookies: list[str]) -> PluginAnswer:
         self._new_cookies = cookies
-        return PluginAnswer(302, (b"Location: " + location.encode(), b"Cache-Control: no-store"))
+        lines = (b"Location: " + location.encode(), b"Cache-Control: no-store")
+        return PluginAnswer(302, lines, is_sign_in=True)
 
 
 def _has_key(exchange: Exchange) -> bool:
@@ -506,4 +507,4 @@ def _refusal_page(title: str, text: str, action: str, *, cause: str) -> PluginAn
 
 
 def _page(status: int, title: str, text: str, action: str) -> PluginAnswer:
-    return PluginAnswer(status, _PAGE_LINES, browser.page(title, text, action))
+    return PluginAnswer(status, _PAGE_LINES, browser.page(title, text, action), is_sign_in=True)
