@@ -18,7 +18,7 @@ from tests.support.gateways.gateway import wait_until
 from tests.support.in_process.gateway import BASE_DOMAIN, InProcessGateway, gateway_with_https
 from tests.support.state.state_stores import until
 
-READ = 2_000_000
+READ = 6_000_000
 """What a client reads. Its small receive buffer holds less than 5% more."""
 ENDLESS = 200_000_000
 NEARLY_READ = READ + 500_000
@@ -155,7 +155,6 @@ def test_downloads_are_billed_as_delivered(tls: bool, tmp_path: Path) -> None:
             await gateway.core.monitor.flush()
             report = await gateway.ok("GET usage?group_by=app")
         billed = {row["app_id"]: row["bytes_sent"] for row in report["usage"]}
-        print(billed, received)
         assert billed == pytest.approx(received, rel=0.05)
         for name in ("h2-cancels", "h2-cancels-late"):
             assert billed[name] == received[name], name
