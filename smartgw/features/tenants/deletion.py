@@ -69,7 +69,7 @@ def check_tenant_reuse(state: ConfigState, change: StateChange) -> None:
             if is_tenant_deleted(state, name) and tenant_key(name) not in state.records:
                 raise ChangeRefused(
                     "name_taken",
-                    f"tenant {name} was deleted; choose a new name, or to inherit its usage, first "
+                    f"tenant {name} was deleted; choose a new name, or to reuse this one, first "
                     f"run: {shell(t'smartgw tenants create {name} --force')}",
                     {"tenant": name},
                 )

@@ -114,7 +114,7 @@ def _tenant_effects(before: ConfigState, after: ConfigState, key: str) -> Iterat
 def _marker_effects(before: ConfigState, after: ConfigState, key: str) -> Iterator[Effect]:
     if (marker := before.get(key, DeletedTenant)) is not None and key not in after.records:
         message = (
-            f"tenant {marker.tenant} inherits the usage, JWTs and sign-in grants of the deleted "
+            f"tenant {marker.tenant} inherits the JWTs and sign-in grants of the deleted "
             "tenant with that name; give a new customer a new name"
         )
         yield Effect(tenant_key(marker.tenant), "exposed", message, needs_force=True)

@@ -126,7 +126,7 @@ def _words(values: list[str]) -> list[str] | None:
 
 _COUNT: Final = int_in_range(0, 1_000_000)
 _FORCE: Final = argument(
-    "--force", action="store_true", help="reuse a deleted tenant's name, and inherit its usage"
+    "--force", action="store_true", help="reuse a deleted tenant's name, which its JWTs still carry"
 )
 _OPTIONS: Final = (
     Option("apps", "N", "maximum number of apps, or `default`", or_unset(_COUNT)),

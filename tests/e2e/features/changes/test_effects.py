@@ -220,7 +220,7 @@ def test_letting_anyone_spend_a_provider_key_needs_force(api: ApiClient) -> None
 def test_reusing_the_name_of_a_deleted_tenant_needs_force(api: ApiClient, cli: Cli) -> None:
     cli("tenants create reused")
     cli("tenants delete reused")
-    assert "inherits the usage" in cli("tenants create reused", 1)
+    assert "inherits the JWTs" in cli("tenants create reused", 1)
     assert "was deleted" in cli("tokens create heir --tenant reused", 1)
     change = api.request("POST", f"{V3}/changes", {"tenants": {"reused": {}}})
     assert change.detail("reason") == "needs_force"
