@@ -87,11 +87,7 @@ def upload_after_early_response(client: Downstream, hostname: str) -> None:
     client.send(upload_head(hostname, 150_000), bytes(150_000))
     answer = client.read_response("POST")
     assert answer.body == b"early"
-    if answer.header_values("connection") == [b"close"]:
-        # The response arrived before the upload finished, so the rest is read and discarded.
-        client.close()
-    else:
-        client.send(upload_head(hostname, UPLOAD_BYTES))
+    client.send(upload_head(hostname, UPLOAD_BYTES))
 
 
 def upgrade(client: Downstream, hostname: str) -> None:

@@ -246,11 +246,12 @@ def test_a_client_that_stops_sending_is_closed(impatient, make_host) -> None:
     gateway, log = impatient
     host = make_host(per_request(http1_app))
     with gateway.downstream() as client:
-        client.send(head(host.hostname, "/sized"))
+        client.send(head(host.hostname, "/sized"), b"start")
         assert client.read_response("POST").status == 202
         assert client.closed()
     assert app_has_read(None)
-    assert wait_for_log_entries(log, uri="/sized")[0]["status"] == 202
+    entry = wait_for_log_entries(log, uri="/sized")[0]
+    assert (entry["status"], entry["bytes_received"]) == (202, len(b"start"))
 
 
 def test_an_app_that_accepts_and_never_reads_does_not_block_its_client(

@@ -160,6 +160,27 @@ def test_a_large_body_is_refused(plugged: PluginGateway) -> None:
         assert client.read_response("PUT").status == 413
 
 
+def test_the_body_limit_applies_after_an_early_response(plugged: PluginGateway) -> None:
+    has_ended = threading.Event()
+
+    def accept(connection: Connection, request: Request) -> None:
+        connection.reply(b"", "202 Accepted")
+        try:
+            connection.read_body(request)
+        finally:
+            has_ended.set()
+
+    host = plugged.app([{"body_limit": {"max_bytes": 1_000}}], per_request(accept))
+    with plugged.gateway.downstream() as client:
+        head = f"PUT / HTTP/1.1\r\nHost: {host.hostname}\r\nTransfer-Encoding: chunked\r\n\r\n"
+        client.send(head.encode())
+        assert client.read_response("PUT").status == 202
+        client.send(b"3e9\r\n" + b"x" * 1_001 + b"\r\n0\r\n\r\n")
+        assert client.closed()
+    assert has_ended.wait(WAIT_TIMEOUT)
+    assert not host.upstream.requests[0].complete
+
+
 def test_timeout_and_error_page(plugged: PluginGateway) -> None:
     """A route can have its own timeout and a custom error page."""
 
