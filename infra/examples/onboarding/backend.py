@@ -5,6 +5,7 @@ Set SMARTGW_ENDPOINT and SMARTGW_TOKEN. `listen` also needs WEBHOOK_SECRET and t
 standardwebhooks. See docs/guides/app-per-customer.md.
 """
 
+import inspect
 import json
 import os
 import re
@@ -20,6 +21,10 @@ from urllib.request import Request, urlopen
 ATTEMPTS = 8
 MAX_EVENT_BYTES = 65_536
 NAME = re.compile(r"[\w-]+(\.[\w-]+)*", re.ASCII)
+# An app gets a hostname only if its name is a lowercase DNS label.
+APP_NAME = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
+MUST_BE_NEW = {"If-None-Match": "*"}
+MUST_EXIST = {"If-Match": "*"}
 
 
 class Refused(Exception):
@@ -30,18 +35,23 @@ class Refused(Exception):
         self.status = status
 
 
-def call(method: str, *path: str, body: Any = None, create: bool = False, **query: str) -> Any:
+def call(
+    method: str, *path: str, body: Any = None, condition: dict[str, str] | None = None, **query: str
+) -> Any:
     """Call the API, and retry if it is busy or does not answer. Raises Refused."""
     for segment in path:
         # Customers choose some of these, and a name such as ".." would lead to another resource.
         if not NAME.fullmatch(segment):
             raise Refused(400, f"{segment!r} is not a valid name")
+    if "" in query.values():
+        # An empty filter would select everything, such as the usage of all customers.
+        raise Refused(400, "an argument is empty")
     headers = {
         "Authorization": f"Bearer {os.environ['SMARTGW_TOKEN']}",
         "Content-Type": "application/json",
         # All attempts share the key, so that a lost response never creates a second token.
         "Idempotency-Key": str(uuid.uuid4()),
-        **({"If-None-Match": "*"} if create else {}),
+        **(condition or {}),
     }
     url = f"{os.environ['SMARTGW_ENDPOINT']}/api/v3/{'/'.join(path)}?{urlencode(query)}"
     data = None if body is None else json.dumps(body).encode()
@@ -62,7 +72,7 @@ def call(method: str, *path: str, body: Any = None, create: bool = False, **quer
 def get_or_create(*path: str, body: Any) -> Any:
     """Create a resource, or return the existing one, whose settings a plain PUT would reset."""
     try:
-        return call("PUT", *path, body=body, create=True)
+        return call("PUT", *path, body=body, condition=MUST_BE_NEW)
     except Refused as refusal:
         if refusal.status != 412:
             raise
@@ -71,12 +81,27 @@ def get_or_create(*path: str, body: Any) -> Any:
 
 def list_all(resource: str, field: str, **filters: str) -> list[Any]:
     items: list[Any] = []
-    cursor = ""
-    while cursor is not None:
-        page = call("GET", resource, cursor=cursor, **filters)
+    while True:
+        page = call("GET", resource, **filters)
         items += page[field]
-        cursor = page["next_cursor"]
-    return items
+        if page["next_cursor"] is None:
+            return items
+        filters["cursor"] = page["next_cursor"]
+
+
+def require_customer(customer: str) -> None:
+    """A list is just empty for an unknown tenant, and a token can be created for any name."""
+    call("GET", "tenants", customer)
+
+
+def require_own(customer: str, app: Any) -> None:
+    if app["tenant"] != customer:
+        raise Refused(409, f"another customer has the name {app['app_id']}")
+
+
+def change_domain(app: str, name: str, **fields: Any) -> None:
+    """Without the condition, a misspelled name would create a domain."""
+    call("PUT", "apps", app, "domains", name, body=fields, condition=MUST_EXIST)
 
 
 def notify(customer: str, message: str) -> None:
@@ -90,19 +115,22 @@ def notify(customer: str, message: str) -> None:
 
 def sign_up(customer: str, app: str) -> None:
     """Safe to repeat. It fails if another customer has the app's name."""
+    if not APP_NAME.fullmatch(app):
+        raise Refused(400, f"{app!r} must be up to 63 lowercase letters, digits and inner hyphens")
     get_or_create("tenants", customer, body={"apps": 1})
     created = get_or_create("apps", app, body={"tenant": customer})
-    if created["tenant"] != customer:
-        raise Refused(409, f"another customer has the name {app}")
+    require_own(customer, created)
     notify(customer, f"your site will be at https://{created['served'][0]}/")
 
 
 def invite_host(customer: str, app: str) -> None:
+    require_own(customer, call("GET", "apps", app))
     token = call("POST", "apps", app, "join-tokens", body={"prefix": customer})
     notify(customer, f"connect the host with {token['join']}")
 
 
 def create_token(customer: str) -> None:
+    require_customer(customer)
     body = {"name": f"{customer}-{uuid.uuid4().hex[:8]}", "tenant": customer}
     token = call("POST", "tokens", body=body)
     notify(customer, f"your API token is {token['token']} until {token['expires']}")
@@ -123,7 +151,7 @@ def add_domain(customer: str, app: str, name: str) -> None:
 
 def add_www(customer: str, app: str, name: str) -> None:
     add_domain(customer, app, f"www.{name}")
-    call("PUT", "apps", app, "domains", f"www.{name}", body={"redirect_to": name})
+    change_domain(app, f"www.{name}", redirect_to=name)
 
 
 def check_domain(customer: str, app: str, name: str) -> None:
@@ -170,6 +198,7 @@ def listen() -> None:
 
 
 def show(customer: str) -> None:
+    require_customer(customer)
     for app in list_all("apps", "apps", tenant=customer):
         notify(customer, f"app {app['app_id']} is {app['status']['state']}")
     for domain in list_all("domains", "domains", tenant=customer):
@@ -178,26 +207,40 @@ def show(customer: str) -> None:
 
 def bill(customer: str, first_day: str, last_day: str) -> None:
     period = {"from": first_day, "to": last_day}
-    for row in call("GET", "usage", tenant=customer, group_by="hostname", **period)["usage"]:
+    rows = call("GET", "usage", tenant=customer, group_by="hostname", **period)["usage"]
+    if not rows:
+        require_customer(customer)  # only now, because a deleted customer gets a last invoice
+        notify(customer, f"no usage from {first_day} to {last_day}")
+    for row in rows:
         size = row["bytes_received"] + row["bytes_sent"]
         notify(customer, f"{row['hostname']} had {row['calls']} requests and {size} bytes")
 
 
 def outages(customer: str, hostname: str) -> None:
-    for outage in call("GET", "outages", tenant=customer, hostname=hostname)["outages"]:
+    history = call("GET", "outages", tenant=customer, hostname=hostname, limit="1000")
+    summary = history["summary"]
+    if summary["availability"] is None:
+        raise Refused(404, f"{customer} has had no running site at {hostname}")
+    for outage in history["outages"]:
         period = f"from {outage['start']} to {outage['end'] or 'now'}"
-        notify(customer, f"down {period}: {outage['message']}")
+        notify(customer, f"{outage['state']} {period}: {outage['message']}")
+    figures = (
+        f"{summary['availability']:.4%} available, {summary['failed_requests']} failed requests"
+    )
+    notify(customer, f"{figures} since {summary['since']}")
+    if not history["coverage"]["complete"]:
+        notify(customer, "a part of the history is unavailable, so ask again later")
 
 
 # ---- stopping ----
 
 
 def pause(app: str, name: str) -> None:
-    call("PUT", "apps", app, "domains", name, body={"mapped": False})
+    change_domain(app, name, mapped=False)
 
 
 def resume(app: str, name: str) -> None:
-    call("PUT", "apps", app, "domains", name, body={"mapped": True})
+    change_domain(app, name, mapped=True)
 
 
 def suspend(customer: str) -> None:
@@ -227,10 +270,21 @@ COMMANDS: dict[str, Any] = {
     )
 }
 
-if __name__ == "__main__":
-    if len(sys.argv) < 2 or sys.argv[1] not in COMMANDS:
+
+def main(command: str = "", *arguments: str) -> None:
+    if command not in COMMANDS:
         sys.exit(f"usage: backend.py {'|'.join(COMMANDS)} ARGUMENT...")
+    parameters = inspect.signature(COMMANDS[command]).parameters
+    if len(arguments) != len(parameters):
+        sys.exit(f"usage: backend.py {command} {' '.join(parameters).upper()}")
+    needed = ("WEBHOOK_SECRET",) if command == "listen" else ("SMARTGW_ENDPOINT", "SMARTGW_TOKEN")
+    if missing := [name for name in needed if not os.environ.get(name)]:
+        sys.exit(f"error: set {' and '.join(missing)}")
     try:
-        COMMANDS[sys.argv[1]](*sys.argv[2:])
+        COMMANDS[command](*arguments)
     except Refused as refusal:
         sys.exit(f"error: {refusal}")
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])
