@@ -1009,6 +1009,8 @@ class ListedOutage(TypedDict):
     reason: Literal["ownership_pending", "ownership_incorrect", "ownership_failing", "ownership_lost", "domain_unmapped", "domain_paused", "domain_taken", "domain_expired", "domain_released", "removed", "no_address", "resolver_failed", "wrong_address", "stray_address", "unreachable", "cdn_redirect_loop", "cdn_strict", "cdn_origin_error", "cdn_host_header", "cdn_sni", "cdn_certificate", "certificate_pending", "certificate_missing", "certificate_expiring", "certificate_expired", "certificate_not_yet_valid", "certificate_unreadable", "certificate_untrusted", "tenant_suspended", "app_suspended", "app_retired", "app_internal", "app_moving", "not_registered", "rules_loading", "rules_unreadable", "policy_missing", "policy_rejected", "policy_unusable", "policy_bypassed", "no_hosts", "no_hosts_in_owner", "app_unreachable", "app_unhealthy", "hosts_drained", "hosts_unreachable", "no_matching_hosts", "some_hosts_down", "owner_unreachable", "owner_unlisted", "hosts_unknown", "upstream_missing", "upstream_unreachable", "deployment_down", "fixed_error", "requests_failing", "url_failing", "probe_pending", "status_unknown"] | Literal["gateway_stopped", "gateway_crashed", "gateway_stalled", "gateway_memory_full", "gateway_unreachable"]
     message: str
     failed_requests: int | None
+    abandoned_requests: int | None
+    served_requests: int | None
     gateways: list[str]
 
 class ListedProblem(TypedDict):
@@ -1156,9 +1158,19 @@ class OutageCoverage(TypedDict):
 
 class OutageList(TypedDict):
     outages: list[ListedOutage]
+    summary: OutageSummary
     truncated: bool
     recorded_since: str | None
     coverage: OutageCoverage
+
+class OutageSummary(TypedDict):
+    since: str
+    until: str
+    availability: float | None
+    unavailable_seconds: float
+    failed_requests: int
+    abandoned_requests: int
+    served_requests: int
 
 class PasswordHash(TypedDict):
     hash: str

@@ -13,10 +13,12 @@ time which of the tenants with that name it belongs to. Reusing a name removes i
 import asyncio
 import contextlib
 import re
+import sys
 import time
 from bisect import bisect_right
 from collections.abc import Collection, Iterable, Mapping
 from datetime import UTC, datetime
+from itertools import pairwise
 from typing import Final, NamedTuple
 
 from smartgw.control.context import Context
@@ -146,6 +148,13 @@ class FormerTenants:
         if (later := bisect_right(times, at)) == len(times):
             return tenant
         return f"{tenant}{_SEPARATOR}{datetime.fromtimestamp(times[later], UTC):%Y-%m-%d}"
+
+    def tenure(self, owner: str) -> tuple[float, float]:
+        """Return from when and until when a result of `owner` had its name, in Unix seconds."""
+        name = stored_name(owner)
+        bounds = pairwise([0.0, *self._deletions.get(name, ()), sys.float_info.max])
+        own = [(start, end) for start, end in bounds if self.owner(name, start) == owner]
+        return (own[0][0], own[-1][1]) if own else (0.0, 0.0)
 
 
 def stored_name(owner: str) -> str:

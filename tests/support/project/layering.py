@@ -65,7 +65,7 @@ DOES_IO = _patterns("""
     smartgw.features.remote: source
     smartgw.features.sign_in: failures form logins records
     smartgw.features.status: apps avoided_hosts domain_propagation hostnames
-    smartgw.features.status.outages: evidence store
+    smartgw.features.status.outages: evidence reader store
     smartgw.features.tenants: admission deletion former memory names_api overview_api records
     smartgw.features.traffic: collector inventory lost_hosts messages models peers verdict
     smartgw.features.usage: balances_api callers owners remote_api report spending spool storage

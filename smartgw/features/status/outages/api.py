@@ -1,14 +1,12 @@
 """The API for the history of outages."""
 
 import asyncio
-import contextlib
 import time
-from collections.abc import Collection, Mapping
-from typing import Any, Final, Literal
+from collections.abc import Collection
+from typing import Any, Literal
 from urllib.parse import urlsplit
-from weakref import WeakValueDictionary
 
-from pydantic import Field, ValidationError
+from pydantic import Field
 
 from smartgw.base import slices
 from smartgw.base.hostnames import canonical_pattern, wildcard_of
@@ -22,7 +20,6 @@ from smartgw.control.api.operations import (
     endpoint,
 )
 from smartgw.control.api.period import Period
-from smartgw.control.api.relay import ReadCall, gateway_query
 from smartgw.control.api.responses import (
     ApiError,
     bad_parameter,
@@ -33,21 +30,19 @@ from smartgw.control.api.responses import (
 )
 from smartgw.control.context import Context
 from smartgw.features.apps.queries import name_holder, serving_app
-from smartgw.features.status.outages.merge import Merged, merge
+from smartgw.features.status.outages.availability import availability, unavailable_seconds
+from smartgw.features.status.outages.derive import Derived
+from smartgw.features.status.outages.reader import Found, OutageReader
 from smartgw.features.status.outages.records import (
-    MAX_PER_ANSWER,
     RETENTION_SECONDS,
-    GatewayHistory,
     GatewayReason,
     OutageState,
+    Requests,
     Selection,
 )
 from smartgw.features.status.outages.service import OutageRecording
+from smartgw.features.tenants.former import stored_name
 from smartgw.telemetry.status_reasons import StatusReason
-
-_MAX_CONCURRENT: Final = 8
-"""Keeps one gateway from using up the others' `queries.MAX_RUNNING`."""
-_PEER_QUERY: Final = gateway_query("gateway_outages", query=Selection)
 
 
 class OutageQuery(Period):
@@ -67,9 +62,10 @@ class OutageQuery(Period):
     )
     tenant: str = Field(
         default="",
-        max_length=64,
+        max_length=80,
         examples=[""],
-        description="Only this tenant's outages. For an app, the default is its current tenant.",
+        description="Only this tenant's outages. For an app, the default is its current tenant. "
+        "A deleted tenant whose name is in use again is called like `acme~2027-01-31`.",
     )
     limit: PageSize = DEFAULT_PAGE
 
@@ -93,8 +89,15 @@ class ListedOutage(Model):
     message: str = Field(examples=['A host is connected, but cannot reach "shop".'])
     failed_requests: int | None = Field(
         examples=[93],
-        description="Summed over all gateways. Null for a hostname or a gateway, because its "
-        "requests do not arrive.",
+        description="The requests that got a server error or were abandoned, at all gateways. The "
+        "counts are null for a hostname or a gateway, because its requests do not arrive.",
+    )
+    abandoned_requests: int | None = Field(
+        examples=[4], description="Those of `failed_requests` whose clients gave up waiting."
+    )
+    served_requests: int | None = Field(
+        examples=[0],
+        description="The requests that were served meanwhile. Null if version 0.2.0 recorded it.",
     )
     gateways: list[str] = Field(
         examples=[["eu-1/gw-1"]],
@@ -111,13 +114,46 @@ class OutageCoverage(Model):
     )
 
 
+class OutageSummary(Model):
+    """The whole period, whatever `limit` is."""
+
+    since: Time = Field(
+        description="Later than requested if the history or the app is younger, or if the period "
+        "has too many outages for one response."
+    )
+    until: Time = Field(description="Never in the future.")
+    availability: float | None = Field(
+        examples=[0.999583],
+        description="The share of the period that is not `unavailable_seconds`, from 0 to 1. Null "
+        "if nothing ran in the period.",
+    )
+    unavailable_seconds: float = Field(
+        examples=[252.0],
+        description="An outage that is not `down` counts with the share of its requests that "
+        "failed, and a hostname's outage only in a query for that hostname. For several apps, "
+        "this is their average.",
+    )
+    failed_requests: int = Field(
+        examples=[95],
+        description="The requests that got a server error or were abandoned, also outside outages.",
+    )
+    abandoned_requests: int = Field(
+        examples=[4], description="Those of `failed_requests` whose clients gave up waiting."
+    )
+    served_requests: int = Field(
+        examples=[310],
+        description="The requests that were served while others failed, and in the minute after.",
+    )
+
+
 class OutageList(Model):
     """The outages that overlap a period, newest first."""
 
     outages: list[ListedOutage]
+    summary: OutageSummary
     truncated: bool = Field(
         description="Whether there may be older ones. To get them, set `until` before the last "
-        "`start`."
+        "`start`, or to `summary.since` if none is listed."
     )
     recorded_since: Time | None = Field(
         description="Nothing is known about earlier times. Null if no gateway responded."
@@ -130,10 +166,7 @@ class OutagesApi(Endpoints, tag="gateway"):
 
     def __init__(self, context: Context, recording: OutageRecording) -> None:
         self._context = context
-        self._recording = recording
-        self._slots = asyncio.Semaphore(_MAX_CONCURRENT)
-        self._turns = WeakValueDictionary[frozenset[str] | None, asyncio.Lock]()
-        context.api.relay.register(_PEER_QUERY, self._answer_peer)
+        self._reader = OutageReader(context, recording)
 
     @endpoint(
         "GET",
@@ -147,39 +180,35 @@ class OutagesApi(Endpoints, tag="gateway"):
         """List outages.
 
         Returns the outages of the last 90 days that overlap a period, each once, however many
-        gateways saw it. The list includes the downtime of the gateways themselves. Tenants get only
-        the outages from the time in which an app was theirs.
+        gateways saw it. The list includes the downtime of the gateways themselves, and `summary`
+        has the period's availability and failed requests. Tenants get only the outages from the
+        time in which an app was theirs.
         """
         call.require_permission()
         now = time.time()
         selection, unknown_target = self._selection(call, query, now)
-        histories = await self._histories(selection, call)
-        missing = self._gateways() - histories.keys()
-        permissions = call.service.permissions
-        found = [
-            item
-            for item in merge(histories, missing)
-            if not item.outage.app_id or permissions.covers_app(item.outage.app_id)
-        ]
-        if unknown_target is not None and not found and not await self._has_any(selection, call):
+        found = await self._reader.find(selection, call.tenants, now)
+        if (
+            unknown_target
+            and not found.has_records
+            and not await self._has_any(selection, call, now)
+        ):
             raise unknown_target
-        # Before the end of the shortest full answer, the outages would be incomplete.
-        full = (item.outages for item in histories.values() if len(item.outages) >= MAX_PER_ANSWER)
-        horizon = max((outages[-1].start for outages in full), default=0.0)
-        shown = [item for item in found if item.outage.start >= horizon][: query.limit]
+        shown = found.outages[: query.limit]
         is_platform = call.tenants is None
-        began = min((item.recorded_since for item in histories.values()), default=None)
+        began = found.recorded_since
         return Reply(
             {
                 "outages": [
                     _describe(item, now, with_gateways=is_platform)
                     async for item in slices.sliced(shown)
                 ],
-                "truncated": bool(horizon) or len(shown) < len(found),
+                "summary": await asyncio.to_thread(_summarize, found, selection),
+                "truncated": found.is_truncated or len(shown) < len(found.outages),
                 "recorded_since": began and rfc3339(max(began, now - RETENTION_SECONDS)),
                 "coverage": {
-                    "complete": not missing,
-                    "missing": sorted(missing) if is_platform else [],
+                    "complete": found.is_complete,
+                    "missing": sorted(found.missing) if is_platform else [],
                 },
             }
         )
@@ -204,7 +233,9 @@ class OutagesApi(Endpoints, tag="gateway"):
         owner = self._context.apps.tenant(app_id) if app_id else None
         is_visible = owner is not None and call.can_access(owner) and permissions.covers_app(app_id)
         if query.tenant:
-            tenants = [query.tenant] if call.can_access(query.tenant) else []
+            is_former = query.tenant != stored_name(query.tenant)
+            may_see = call.tenants is None if is_former else call.can_access(query.tenant)
+            tenants = [query.tenant] if may_see else []
         elif owner is not None and is_visible:
             tenants = [owner]
         error = None
@@ -217,6 +248,7 @@ class OutagesApi(Endpoints, tag="gateway"):
         selection = Selection(
             app_id=app_id,
             hostnames=hostnames,
+            apps=None if permissions.apps is None else tuple(sorted(permissions.apps)),
             tenants=None if tenants is None else tuple(sorted(filter(None, tenants))),
             since=max(since, now - RETENTION_SECONDS),
             until=min(until, now + RETENTION_SECONDS),
@@ -231,48 +263,10 @@ class OutagesApi(Endpoints, tag="gateway"):
         )
         return holder or serving_app(state, hostname)
 
-    async def _has_any(self, selection: Selection, call: ApiRequest) -> bool:
-        """Return whether a name that no longer exists had an outage at any time."""
-        now = time.time()
+    async def _has_any(self, selection: Selection, call: ApiRequest, now: float) -> bool:
+        """Return whether a name that no longer exists had a failure at any time."""
         always = selection.model_copy(update={"since": now - RETENTION_SECONDS, "until": now})
-        histories = (await self._histories(always, call)).values()
-        covers_app = call.service.permissions.covers_app
-        return any(covers_app(item.app_id) for history in histories for item in history.outages)
-
-    async def _histories(
-        self, selection: Selection, call: ApiRequest
-    ) -> Mapping[str, GatewayHistory]:
-        """Query all gateways. A tenant's queries take turns, so that they delay nobody else's."""
-        turn = self._turns.setdefault(call.tenants, asyncio.Lock())
-        async with contextlib.nullcontext() if call.tenants is None else turn, self._slots:
-            return await self._query_all(selection)
-
-    async def _query_all(self, selection: Selection) -> Mapping[str, GatewayHistory]:
-        relay = self._context.api.relay
-        histories = {}
-        bodies = await relay.query_all(_PEER_QUERY, {}, selection.model_dump())
-        async for name, body in slices.sliced(bodies.items()):
-            with contextlib.suppress(ValidationError):
-                histories[name] = GatewayHistory.model_validate(body)
-        if (own := await self._recording.find(selection)) is not None:
-            histories[relay.own_name] = own
-        return histories
-
-    def _gateways(self) -> set[str]:
-        """Return the gateways that have a history. Remote ones answer only their own API."""
-        context = self._context
-        reports = (item.report for item in context.heartbeat.presence())
-        members = (
-            report.name
-            for report in reports
-            if report.answers_queries and context.is_member(report.cluster, report.gateway)
-        )
-        return {context.heartbeat.name, *members, *context.machines()}
-
-    async def _answer_peer(self, call: ReadCall) -> Reply:
-        if (history := await self._recording.find(call.query)) is None:
-            raise ApiError(503, "gateway_unavailable", "the history of outages is unavailable")
-        return Reply(history.model_dump())
+        return (await self._reader.find(always, call.tenants, now)).has_records
 
 
 def hostname_in(text: str) -> str:
@@ -282,11 +276,42 @@ def hostname_in(text: str) -> str:
     return canonical_pattern(urlsplit(text if has_scheme else f"//{text}").hostname or text)
 
 
-def _describe(merged: Merged, now: float, *, with_gateways: bool) -> dict[str, Any]:
-    outage = merged.outage
+def _summarize(found: Found, selection: Selection) -> dict[str, Any]:
+    # An app is available while one of its hostnames is not.
+    outages = [
+        item
+        for item in found.outages
+        if selection.hostnames or not (item.outage.app_id and item.outage.name)
+    ]
+    lost = unavailable_seconds(outages, found.since, found.until, found.apps)
+    has_run = found.apps > 0 or found.has_records
+    return {
+        "since": rfc3339(found.since),
+        "until": rfc3339(found.until),
+        "availability": availability(lost, found.until - found.since) if has_run else None,
+        "unavailable_seconds": round(lost, 1),
+        **_counts(found.requests),
+    }
+
+
+def _counts(requests: Requests) -> dict[str, int | None]:
+    return {
+        "failed_requests": requests.failed + requests.abandoned,
+        "abandoned_requests": requests.abandoned,
+        "served_requests": requests.served,
+    }
+
+
+def _describe(derived: Derived, now: float, *, with_gateways: bool) -> dict[str, Any]:
+    outage = derived.outage
     scope = "gateway"
     if outage.app_id:
         scope = "hostname" if outage.name else "app"
+    counts = _counts(derived.requests)
+    if scope != "app":
+        counts = dict.fromkeys(counts)
+    elif outage.failed:
+        counts["served_requests"] = None
     end = now if outage.end is None else outage.end
     return {
         "scope": scope,
@@ -299,6 +324,6 @@ def _describe(merged: Merged, now: float, *, with_gateways: bool) -> dict[str, A
         "state": outage.state,
         "reason": outage.reason,
         "message": outage.message,
-        "failed_requests": outage.failed if scope == "app" else None,
-        "gateways": list(merged.gateways) if with_gateways else [],
+        **counts,
+        "gateways": list(derived.gateways) if with_gateways else [],
     }

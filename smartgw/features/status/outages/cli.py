@@ -13,15 +13,17 @@ from smartgw.client.period import PERIOD_OPTIONS, TIME_FORMATS, period_parameter
 from smartgw.client.traffic import warn_about_coverage
 
 if TYPE_CHECKING:
-    from smartgw.client.api_types import ListedOutage, OutageList
+    from smartgw.client.api_types import ListedOutage, OutageList, OutageSummary
 
 EXAMPLES = f"""\
-Lists the outages of the last 90 days, newest first, including the downtime of the gateways.
+Lists the outages of the last 90 days, newest first, including the downtime of the gateways, and
+then the period's availability and failed requests.
 {TIME_FORMATS}
 
 examples:
   smartgw status outages shop
   smartgw status outages https://shop.example.com/cart --at 'yesterday 3pm'
+  smartgw status outages shop --since 2027-01-01 --until 2027-01-31
   smartgw status outages --since 12h
 """
 _INDENT: Final = "    "
@@ -64,14 +66,31 @@ def _lines(response: OutageList, params: Mapping[str, Any]) -> Iterator[str]:
     for outage in response["outages"]:
         yield _heading(outage)
         yield from with_label(_INDENT, f"{outage['message']} ({outage['reason']})")
-    if response["outages"]:
-        return
+    summary = response.get("summary")  # a gateway that has not been upgraded yet has none
     since = params.get("since", "")
-    until = _shown(params["until"]) if "until" in params else "now"
     recorded_since = response["recorded_since"] or ""
-    yield f"No outages from {_shown(since or recorded_since)} to {until} (UTC)."
+    if response["outages"]:
+        yield ""
+    elif not response["truncated"]:
+        until = _shown(params["until"]) if "until" in params else "now"
+        yield f"No outages from {_shown(since or recorded_since)} to {until} (UTC)."
     if since and _shown(since) < _shown(recorded_since):
         yield f"The history begins only at {_shown(recorded_since)}."
+    if summary and (share := summary["availability"]) is not None:
+        percent = f"{100 * share:.4f}".rstrip("0").rstrip(".")
+        period = f"from {_shown(summary['since'])} to {_shown(summary['until'])} (UTC)"
+        yield f"Availability {period}: {percent}%"
+        yield f"Unavailable for {duration(summary['unavailable_seconds'])}, {_counts(summary)}."
+
+
+def _counts(counts: ListedOutage | OutageSummary) -> str:
+    failed = counts["failed_requests"] or 0
+    text = f"{failed:,} failed request{'' if failed == 1 else 's'}"
+    if abandoned := counts.get("abandoned_requests"):
+        text += f" ({abandoned:,} abandoned)"
+    if served := counts.get("served_requests"):
+        text += f", {served:,} served meanwhile"
+    return text
 
 
 def _heading(outage: ListedOutage) -> str:
@@ -82,8 +101,8 @@ def _heading(outage: ListedOutage) -> str:
     if outage["end"] is not None:
         end = _shown(outage["end"]).removeprefix(f"{outage['start'][:10]} ")
     facts = [f"{subject} {outage['state']} for {duration(outage['duration_seconds'])}"]
-    if (failed := outage["failed_requests"]) is not None:
-        facts.append(f"{failed:,} failed request{'' if failed == 1 else 's'}")
+    if outage["failed_requests"] is not None:
+        facts.append(_counts(outage))
     return f"{_shown(outage['start'])} UTC to {end}: {', '.join(facts)}"
 
 

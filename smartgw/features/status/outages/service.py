@@ -6,17 +6,16 @@ import logging
 import sqlite3
 import time
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from typing import Final
 
 from smartgw.base import slices
-from smartgw.base.errors import Reason
 from smartgw.control.context import Context
-from smartgw.control.live_status import LiveState, Status, Transition
-from smartgw.control.tenants.records import DELETED_TENANTS
+from smartgw.control.live_status import Status, Transition
 from smartgw.features.apps.queries import REASSIGNED
+from smartgw.features.apps.records import app_key
 from smartgw.features.status.outages import evidence
 from smartgw.features.status.outages.downtime import (
     Downtimes,
@@ -24,11 +23,18 @@ from smartgw.features.status.outages.downtime import (
     downtime,
     downtime_before_start,
 )
+from smartgw.features.status.outages.intervals import IntervalCounter
+from smartgw.features.status.outages.periods import (
+    STARTUP_SECONDS,
+    StatusPeriods,
+    Subject,
+    has_worked,
+    is_chosen,
+)
 from smartgw.features.status.outages.records import (
     SUSPENSIONS,
     GatewayHistory,
     Outage,
-    OutageKey,
     Selection,
 )
 from smartgw.features.status.outages.store import (
@@ -38,18 +44,12 @@ from smartgw.features.status.outages.store import (
     Previous,
     is_temporary,
 )
-from smartgw.features.status.outages.tracker import (
-    APP_REASONS,
-    STARTUP_SECONDS,
-    OutageTracker,
-    Subject,
-)
 from smartgw.features.tenants.former import Deletions
 from smartgw.state.config_state import ConfigState, StateDiff
+from smartgw.telemetry.app_outcomes import Outcomes
 from smartgw.telemetry.readiness import Phase
 from smartgw.telemetry.traffic_counts import TrafficCounts
-from smartgw_hosts.tasks import cancel_and_wait
-from smartgw_hosts.ticks import repeat
+from smartgw_hosts.tasks import Tasks
 
 _TICK_SECONDS: Final = 1.0
 _ALIVE_SECONDS: Final = 5.0
@@ -60,15 +60,13 @@ _FULL_SECONDS: Final = 2.0
 _PRUNE_SECONDS: Final = 3_600.0
 _PRUNE_WRITES: Final = 20_000
 _MAX_UNWRITTEN: Final = 50_000
-"""Further outages are lost while the disk is full or stalled."""
+"""Further outages and intervals are lost while the disk is full or stalled."""
+_COUNTS_SECONDS: Final = 10.0
+"""How often the growing counts of requests are stored, unless somebody asks for them."""
 _MAX_UNCOUNTED: Final = 30
 _REOPEN_SECONDS: Final = 5.0
 _READ_SECONDS: Final = 1.2
 _CLOSE_SECONDS: Final = 2.0
-_LATE_SECONDS: Final = 60.0
-"""How long the tracker may still report the outages of a deleted tenant."""
-_REFUSALS: Final = frozenset((Reason.APP_SUSPENDED.value, Reason.APP_RETIRED.value))
-"""These errors are intended, so they are not among the failures of `Outcomes`."""
 _STORE_ERRORS: Final = (sqlite3.Error, OSError, ValueError, TypeError, LookupError)
 _ACCEPTING: Final = (Phase.SERVING, Phase.UNREADY)
 
@@ -93,73 +91,75 @@ class OutageRecording:
         self._path = None if folder is None else folder / FILE_NAME
         self._store = OutageStore(self._path)
         self._thread = ThreadPoolExecutor(1, "outages")
-        self._tasks: list[asyncio.Task[None]] = []
-        self._tracker: OutageTracker | None = None
+        self._tasks = Tasks()
+        self._is_started = False
+        self._periods: StatusPeriods | None = None
+        """None unless the file is open."""
+        self._counter = IntervalCounter()
         self._downtimes = Downtimes()
         self._startup: Outage | None = None
-        self._startup_key: OutageKey | None = None
         self._deferred: dict[Subject, Status | None] = {}
         """The latest statuses from while the gateway could not tell its own faults from others'."""
         self._has_run: dict[str, str] = {}
         """The tenant of each app that is past its setup."""
-        self._uncounted: deque[tuple[TrafficCounts, float]] = deque(maxlen=_MAX_UNCOUNTED)
-        self._deleted_at: dict[str, float] = {}
+        self._chosen: set[str] = set()
+        """The apps whose state is intended, so that their failed requests are no outage."""
+        self._uncounted: deque[tuple[Mapping[str, Outcomes], float]] = deque(maxlen=_MAX_UNCOUNTED)
         self._batch = Batch()
         self._writing = asyncio.Lock()
         self._deletions = Deletions(context)
         self._last_alive = 0.0
         """When the previous process was last running."""
         self._resumed_at = 0.0
+        self._recorded_since = 0.0
         self._problems_version = -1
         self._last_event = 0
         self._has_served = False
         self._write_failed = False
         self._unpruned = 0
-        self._checked_at = self._alive_at = self._prune_at = 0.0
+        self._checked_at = self._alive_at = self._prune_at = self._counts_at = 0.0
 
     def start(self) -> None:
         """Start recording in the background."""
-        self._tasks = [asyncio.create_task(self._run(), name="outages")]
+        self._is_started = True
+        self._tasks.supervise(self._begin, name="outage history")
 
     async def stop(self) -> None:
         """Store everything, and leave the file to the next process."""
-        tasks = self._tasks
-        self._tasks = []
-        await cancel_and_wait(*tasks)
-        if not tasks:
+        if not self._is_started:
             return
+        self._is_started = False
+        await self._tasks.stop()
         try:
             async with asyncio.timeout(_CLOSE_SECONDS):
-                if self._tracker is not None:
+                if self._periods is not None:
                     await self._write_last()
                 await self._in_thread(self._store.close)
         except TimeoutError:
             _log.warning("cannot save the history of outages: the disk has stalled")
-        self._tracker = None
+        self._periods = None
         self._thread.shutdown(wait=False, cancel_futures=True)
 
     async def find(self, selection: Selection) -> GatewayHistory | None:
-        """Return this gateway's outages, or None if it cannot read them now."""
-        if (tracker := self._tracker) is None:
+        """Return this gateway's records, or None if it cannot read them now."""
+        if self._periods is None:
             return None
         try:
             async with asyncio.timeout(_READ_SECONDS):
-                await self._store_own_downtime()
+                await self._store_latest()
                 history = await self._in_thread(lambda: self._store.find(selection))
         except _STORE_ERRORS as error:
             _log.warning("cannot read the history of outages: %s", str(error) or "timed out")
             return None
-        outages = [
-            tracker.latest(outage) if outage.app_id else self._latest_downtime(outage)
-            for outage in history.outages
-        ]
+        outages = list(map(self._latest_downtime, history.outages))
         return history.model_copy(update={"outages": outages})
 
-    async def _store_own_downtime(self) -> None:
-        """Store the end of the downtime before a start now, instead of within two seconds."""
+    async def _store_latest(self) -> None:
+        """Store the counts, and the end of the downtime before a start, ahead of their time."""
         if self._startup is not None:
             self._update_downtimes(time.time())
-        if self._startup_key in self._batch.outages:
+        self._add_intervals()
+        if self._batch.intervals or self._batch.outages:
             await self._write()
 
     def _latest_downtime(self, stored: Outage) -> Outage:
@@ -177,43 +177,41 @@ class OutageRecording:
             return
         subject = transition.app_id, "" if transition.kind == "app" else transition.name
         after = transition.after
-        if self._tracker is None or not (self._is_watching or after is None or after.live):
+        if self._periods is None or not (self._is_watching or after is None or after.live):
             self._deferred[subject] = after
         else:
             self._deferred.pop(subject, None)
-            self._observe(self._tracker, subject, transition.before, after)
+            self._observe(self._periods, subject, transition.before, after)
 
     def on_traffic(self, counts: TrafficCounts) -> None:
-        if self._tracker is not None:
-            self._uncounted.append((counts, time.time()))
+        if counts.outcomes:
+            self._uncounted.append((counts.outcomes, time.time()))
 
-    def _count(self, tracker: OutageTracker, counts: TrafficCounts, now: float) -> Iterator[None]:
-        for (app_id, reason), count in counts.errors.items():
+    def _count(
+        self, periods: StatusPeriods, by_app: Mapping[str, Outcomes], now: float
+    ) -> Iterator[None]:
+        # An app is not down if this gateway serves the requests that fail at another one.
+        failing_elsewhere = {
+            app_id
+            for gateway in self._context.heartbeat.presence()
+            for app_id, outcomes in gateway.report.outcomes.items()
+            if outcomes.failed and not gateway.silent
+        }
+        for app_id, outcomes in by_app.items():
             yield
-            if reason in _REFUSALS and self._context.apps.tenant(app_id) is not None:
-                tracker.count(app_id, 0, count, now)
-        for app_id, outcomes in counts.outcomes.items():
-            yield
-            if (tenant := self._has_run.get(app_id)) is None:
-                continue
-            served = outcomes.served.count
-            failed = sum(group.count for group in outcomes.failed.values())
-            tracker.count(app_id, served, failed, now)
-            tracker.count_errors(app_id, tenant, outcomes, now)
-            self._has_served |= served > 0
+            self._has_served |= outcomes.served.count > 0
+            is_down = periods.is_down(app_id)
+            tenant = self._context.apps.tenant(app_id) if is_down else self._has_run.get(app_id)
+            if tenant is not None and app_id not in self._chosen:
+                is_failing = is_down or app_id in failing_elsewhere
+                self._counter.add(app_id, tenant, outcomes, now, is_failing=is_failing)
 
     def apply(self, state: ConfigState, changed: StateDiff) -> None:
-        """Keep the next tenant of a name from seeing the history of the previous one."""
-        now = time.time()
-        for key in changed.of(DELETED_TENANTS):
-            if key in state.records:
-                tenant = key.removeprefix(f"{DELETED_TENANTS}.")
-                self._batch.deleted_tenants[tenant] = now
-                self._deleted_at[tenant] = now
+        """End the outages of the apps that were deleted, or that have moved to another tenant."""
         self._deletions.apply(state, changed)
-        if self._tracker is not None:
+        if self._periods is not None:
             for app_id in changed.of(REASSIGNED):
-                self._forget(self._tracker, app_id)
+                self._forget(self._periods, app_id)
                 if self._context.apps.tenant(app_id) is not None:
                     self._deferred[app_id, ""] = None
 
@@ -224,35 +222,51 @@ class OutageRecording:
         return not drain.final and drain.phase in _ACCEPTING
 
     def _observe(
-        self, tracker: OutageTracker, subject: Subject, before: Status | None, after: Status | None
+        self, periods: StatusPeriods, subject: Subject, before: Status | None, after: Status | None
     ) -> None:
         app_id, hostname = subject
+        apps = self._context.apps
         now = time.time()
-        if (tenant := self._context.apps.tenant(app_id)) is None:
-            self._forget(tracker, app_id)
+        if (tenant := apps.tenant(app_id)) is None:
+            self._forget(periods, app_id)
             return
-        has_run = self._has_run.get(app_id) == tenant
-        if not (has_run or hostname or after is None or _is_being_set_up(after)):
-            self._has_run[app_id] = tenant
-            self._batch.apps[app_id] = tenant, now
-        tracker.observe(subject, tenant, before, after, now, has_run=has_run)
+        if after is not None and not hostname:
+            if self._has_run.get(app_id) != tenant and self._is_past_setup(app_id, after):
+                self._has_run[app_id] = tenant
+                self._batch.apps[app_id] = tenant, now
+            self._chosen.discard(app_id)
+            if is_chosen(after, is_temporary=apps.is_temporary(app_id)):
+                self._chosen.add(app_id)
+            is_in_setup = self._has_run.get(app_id) != tenant and after.reason not in SUSPENSIONS
+            if is_in_setup or app_id in self._chosen:
+                after = None
+        periods.observe(subject, tenant, before, after, now)
 
-    def _forget(self, tracker: OutageTracker, app_id: str) -> None:
-        tracker.forget(app_id, time.time())
+    def _is_past_setup(self, app_id: str, status: Status) -> bool:
+        """An app that is down and older than this history may have worked before it began."""
+        if has_worked(status):
+            return True
+        stored = self._context.state.stored(app_key(app_id))
+        is_older = stored is not None and stored.time < self._recorded_since
+        return is_older and status.is_outage and status.reason not in SUSPENSIONS
+
+    def _forget(self, periods: StatusPeriods, app_id: str) -> None:
+        periods.forget(app_id, time.time())
+        self._counter.forget(app_id)
+        self._chosen.discard(app_id)
         if self._has_run.pop(app_id, None) is not None:
             self._batch.apps[app_id] = None
 
     # ---- once a second ----
 
-    async def _run(self) -> None:
+    async def _begin(self) -> None:
         while not self._context.heartbeat.reporting:  # noqa: ASYNC110
             await asyncio.sleep(0.05)
         self._resume(await self._open())
         self._checked_at = time.monotonic()
-        # Two tasks, so that a stalled disk does not look like a stalled gateway.
-        writing = repeat(self._write, _TICK_SECONDS, _log, "failed to store outages")
-        self._tasks.append(asyncio.create_task(writing, name="outage writer"))
-        await repeat(self._check, _TICK_SECONDS, _log, "failed to record outages")
+        # Two jobs, so that a stalled disk does not look like a stalled gateway.
+        self._tasks.every(_TICK_SECONDS, self._check, name="outage recorder")
+        self._tasks.every(_TICK_SECONDS, self._write_and_prune, name="outage writer")
 
     async def _open(self) -> Previous:
         """Open the file. Replace it if it is damaged, and wait while the disk is full."""
@@ -273,7 +287,8 @@ class OutageRecording:
 
     def _resume(self, previous: Previous) -> None:
         of_apps = (outage for outage in previous.interrupted if outage.app_id)
-        self._tracker = OutageTracker(time.time(), of_apps)
+        self._periods = StatusPeriods(time.time(), of_apps)
+        self._recorded_since = previous.recorded_since
         self._has_run = previous.apps
         down = {item.name: item for item in previous.interrupted if not item.app_id}
         ending = Ending.REPLACED if self.is_successor else previous.ending
@@ -282,7 +297,6 @@ class OutageRecording:
         down = {name: item._replace(end=None) for name, item in down.items()}
         if self._startup is not None:
             down[self._name] = self._startup
-            self._startup_key = self._startup.key
         self._add(*self._downtimes.update(down, time.time()))
         self._add_events()
         events = evidence.decode_events(previous.events)
@@ -307,8 +321,6 @@ class OutageRecording:
             # Otherwise, the requests of the previous process would return after a crash.
             self._batch.requests = evidence.encode_requests(())
             monitor.history.forget_apps(deleted.apps)
-        for tenant in deleted.tenants:
-            self._batch.deleted_tenants.setdefault(tenant, self._last_alive)
 
     def _add_problems(self, *, is_last: bool) -> None:
         history = self._context.monitor.history
@@ -317,20 +329,22 @@ class OutageRecording:
             self._batch.problems = evidence.encode_problems(history.dump())
 
     async def _check(self, *, is_last: bool = False) -> None:
-        tracker = self._tracker
-        assert tracker is not None
+        periods = self._periods
+        assert periods is not None
         now = time.time()
         paused = time.monotonic() - self._checked_at
         self._checked_at += paused
         if paused >= _STALL_SECONDS:
             self._add(downtime(self._name, "gateway_stalled", now - paused + _TICK_SECONDS, now))
-        await slices.run(self._catch_up(tracker))
+        await slices.run(self._catch_up(periods))
         self._update_downtimes(now)
-        async for outage in slices.sliced(tracker.changes(now, at_once=is_last)):
-            if outage is not None and outage.start > self._deleted_at.get(outage.tenant, 0.0):
+        async for outage in slices.sliced(periods.changes(now, self._counter.failed_at)):
+            if outage is not None:
                 self._add(outage)
-        if self._deleted_at and now > max(self._deleted_at.values()) + _LATE_SECONDS:
-            self._deleted_at = {}
+        if is_last or self._checked_at >= self._counts_at:
+            self._counts_at = self._checked_at + _COUNTS_SECONDS
+            self._add_intervals()
+            await slices.run(self._counter.expire(now))
         self._add_events()
         await self._forget_deleted()
         self._add_problems(is_last=is_last)
@@ -344,16 +358,16 @@ class OutageRecording:
             self._batch.events[event.number] = evidence.encode_event(event)
             self._last_event = event.number
 
-    def _catch_up(self, tracker: OutageTracker) -> Iterator[None]:
+    def _catch_up(self, periods: StatusPeriods) -> Iterator[None]:
         statuses = self._context.extensions.statuses
         while self._deferred and self._is_watching:
             (app_id, hostname), status = self._deferred.popitem()
             self._observe(
-                tracker, (app_id, hostname), None, status if hostname else statuses.app(app_id)
+                periods, (app_id, hostname), None, status if hostname else statuses.app(app_id)
             )
             yield
         while self._uncounted:
-            yield from self._count(tracker, *self._uncounted.popleft())
+            yield from self._count(periods, *self._uncounted.popleft())
 
     def _gateways_down(self, now: float) -> Iterator[Outage]:
         context = self._context
@@ -397,6 +411,11 @@ class OutageRecording:
             if len(unwritten) < _MAX_UNWRITTEN * (1 if outage.end is None else 2):
                 unwritten[outage.key] = outage
 
+    def _add_intervals(self) -> None:
+        changed = self._counter.take()
+        if len(self._batch.intervals) < _MAX_UNWRITTEN:
+            self._batch.intervals |= changed
+
     # ---- the file ----
 
     async def _write(self) -> None:
@@ -423,8 +442,12 @@ class OutageRecording:
                 _log.warning("cannot save the history of outages in %s: %s", self._path, error)
             self._write_failed = True
             return
-        self._unpruned += len(batch.outages)
-        if batch.ending is None and (now >= self._prune_at or self._unpruned >= _PRUNE_WRITES):
+        self._unpruned += len(batch.outages) + len(batch.intervals)
+
+    async def _write_and_prune(self) -> None:
+        await self._write()
+        now = time.monotonic()
+        if not self._write_failed and (now >= self._prune_at or self._unpruned >= _PRUNE_WRITES):
             self._prune_at = now + _PRUNE_SECONDS
             self._unpruned = 0
             await self._in_thread(lambda: self._store.prune(time.time()))
@@ -434,8 +457,8 @@ class OutageRecording:
         """Forget the apps that were deleted while the gateway was not running."""
         context = self._context
         async for app_id in slices.sliced(list(self._has_run) if context.shared.loaded else ()):
-            if self._tracker is not None and context.apps.tenant(app_id) is None:
-                self._forget(self._tracker, app_id)
+            if self._periods is not None and context.apps.tenant(app_id) is None:
+                self._forget(self._periods, app_id)
 
     async def _write_last(self) -> None:
         context = self._context
@@ -452,9 +475,3 @@ class OutageRecording:
 
     async def _in_thread[T](self, work: Callable[[], T]) -> T:
         return await asyncio.get_running_loop().run_in_executor(self._thread, work)
-
-
-def _is_being_set_up(status: Status) -> bool:
-    """Return whether an app may never have had a host. Its hostnames do not matter here."""
-    is_waiting = status.state is LiveState.PENDING and status.reason in APP_REASONS
-    return is_waiting or status.reason in ("hosts_unknown", *SUSPENSIONS)

@@ -1,24 +1,35 @@
 """The SQLite file with a gateway's outages, problems, events and last failed requests.
 
+The table `outages` has the periods in which a status was down, and `intervals` has the counts of
+requests. Version 0.2.0 uses the same file, and leaves `intervals` alone.
+
 Every method blocks, may raise `sqlite3.Error` or OSError, and must run on the same thread.
 """
 
 import contextlib
+import json
+import math
 import os
 import sqlite3
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from smartgw.control.health.events import MAX_EVENTS
+from smartgw.features.status.outages.derive import QUIET_SECONDS, condense
 from smartgw.features.status.outages.downtime import Ending
 from smartgw.features.status.outages.records import (
+    MAX_INTERVALS_PER_ANSWER,
     RETENTION_SECONDS,
     GatewayHistory,
+    Interval,
+    IntervalKey,
     Outage,
     OutageKey,
+    Requests,
     Selection,
 )
 
@@ -26,6 +37,11 @@ FILE_NAME: Final = "outages.db"
 MAX_PER_SUBJECT: Final = 500
 """The limit for each app, hostname and gateway."""
 MAX_OUTAGES: Final = 300_000
+MAX_INTERVALS_PER_APP: Final = 4_000
+MAX_INTERVALS: Final = 500_000
+_MAX_READ: Final = 20_000
+"""The intervals that a query for several apps reads."""
+_READ_MARGIN_SECONDS: Final = 86_400.0
 _NEWEST_SHARE: Final = 0.2
 """The share of a full history that is kept for being new. The rest is kept for being long."""
 _SCHEMA: Final = """
@@ -36,12 +52,21 @@ CREATE TABLE IF NOT EXISTS outages (
 ) WITHOUT ROWID;
 CREATE INDEX IF NOT EXISTS outages_by_name ON outages (name) WHERE name != '';
 CREATE INDEX IF NOT EXISTS outages_by_tenant ON outages (tenant, start);
+CREATE TABLE IF NOT EXISTS intervals (
+    app_id TEXT, tenant TEXT, start REAL, "end" REAL, reason TEXT,
+    served INTEGER, failed INTEGER, abandoned INTEGER, vital INTEGER,
+    paths TEXT, waited REAL, verdict TEXT,
+    PRIMARY KEY (app_id, tenant, start, reason)
+) WITHOUT ROWID;
+CREATE INDEX IF NOT EXISTS intervals_by_tenant ON intervals (tenant, start);
 CREATE TABLE IF NOT EXISTS apps (app_id TEXT PRIMARY KEY, tenant TEXT, since REAL) WITHOUT ROWID;
 CREATE INDEX IF NOT EXISTS apps_by_tenant ON apps (tenant, since);
 CREATE TABLE IF NOT EXISTS events (number INTEGER PRIMARY KEY, event BLOB);
 CREATE TABLE IF NOT EXISTS notes (name TEXT PRIMARY KEY, value);
 """
 _SUBJECT: Final = "app_id = ? AND name = ? AND tenant = ?"
+_APPS_SINCE: Final = "SELECT app_id, tenant, since AS start FROM apps"
+_APP: Final = "app_id = ? AND tenant = ?"
 
 
 @dataclass(slots=True, kw_only=True)
@@ -49,17 +74,17 @@ class Batch:
     """Changes that are written together.
 
     Attributes:
+        intervals: None removes one.
         apps: The tenant of each app that is past its setup and since when, or None to remove it.
         events: JSON by event number.
-        deleted_tenants: The time up to which the outages of each are deleted.
         requests: The recent failed requests, as JSON.
         problems: The active and the recently resolved problems, as JSON.
     """
 
     outages: dict[OutageKey, Outage] = field(default_factory=dict)
+    intervals: dict[IntervalKey, Interval | None] = field(default_factory=dict)
     apps: dict[str, tuple[str, float] | None] = field(default_factory=dict)
     events: dict[int, bytes] = field(default_factory=dict)
-    deleted_tenants: dict[str, float] = field(default_factory=dict)
     requests: bytes | None = None
     problems: bytes | None = None
     ending: Ending | None = None
@@ -68,9 +93,9 @@ class Batch:
         """Combine a batch that could not be written with the changes since."""
         return Batch(
             outages=self.outages | later.outages,
+            intervals=self.intervals | later.intervals,
             apps=self.apps | later.apps,
             events=dict([*(self.events | later.events).items()][-MAX_EVENTS:]),
-            deleted_tenants=self.deleted_tenants | later.deleted_tenants,
             requests=later.requests or self.requests,
             problems=later.problems or self.problems,
         )
@@ -87,6 +112,7 @@ class Previous:
 
     ending: Ending
     last_alive: float
+    recorded_since: float
     interrupted: Sequence[Outage]
     apps: dict[str, str]
     events: Sequence[bytes]
@@ -126,7 +152,7 @@ class OutageStore:
             notes = dict(database.execute("SELECT name, value FROM notes"))
             if notes.get("gateway") != gateway:
                 # Two gateways that start from copies of one directory would count failures twice.
-                for table in ("outages", "apps", "events", "notes"):
+                for table in ("outages", "intervals", "apps", "events", "notes"):
                     database.execute(f"DELETE FROM {table}")
                 notes = {"gateway": gateway, "recorded_since": now}
                 self._note(notes)
@@ -142,6 +168,7 @@ class OutageStore:
         return Previous(
             ending=Ending(notes.get("ending", Ending.REPLACED)),
             last_alive=last_alive,
+            recorded_since=self._recorded_since,
             interrupted=interrupted,
             apps=dict(database.execute("SELECT app_id, tenant FROM apps")),
             events=[event for (event,) in events],
@@ -172,9 +199,11 @@ class OutageStore:
                 query = f"SELECT count(*) FROM outages WHERE {_SUBJECT}"
                 if database.execute(query, subject).fetchone()[0] > MAX_PER_SUBJECT:
                     self._trim(_SUBJECT, subject, MAX_PER_SUBJECT)
-            for tenant, deleted_at in batch.deleted_tenants.items():
-                query = "DELETE FROM outages WHERE tenant = ? AND start <= ?"
-                database.execute(query, (tenant, deleted_at))
+            self._put_intervals(filter(None, batch.intervals.values()))
+            database.executemany(
+                f"DELETE FROM intervals WHERE {_APP} AND start = ? AND reason = ?",
+                (key for key, interval in batch.intervals.items() if interval is None),
+            )
             for app_id, known in batch.apps.items():
                 if known is None:
                     database.execute("DELETE FROM apps WHERE app_id = ?", (app_id,))
@@ -194,46 +223,118 @@ class OutageStore:
             if batch.ending is not None:
                 self._note({"ending": batch.ending.value})
 
-    def prune(self, now: float, capacity: int = MAX_OUTAGES) -> None:
-        """Delete what has expired, and then outages of the largest tenants' largest apps."""
+    def prune(
+        self, now: float, max_outages: int = MAX_OUTAGES, max_intervals: int = MAX_INTERVALS
+    ) -> None:
+        """Delete what has expired, and then shrink the largest tenants' largest apps."""
         database = self._database
         with database:
-            database.execute('DELETE FROM outages WHERE "end" < ?', (now - RETENTION_SECONDS,))
-            if database.execute("SELECT count(*) FROM outages").fetchone()[0] <= capacity:
-                return
-            sizes: defaultdict[str, dict[str, int]] = defaultdict(dict)
-            for tenant, app_id, count in database.execute(
-                "SELECT tenant, app_id, count(*) FROM outages GROUP BY tenant, app_id"
-            ):
-                sizes[tenant][app_id] = count
-            totals = {tenant: sum(apps.values()) for tenant, apps in sizes.items()}
-            for tenant, share in fair_cuts(totals, capacity):
-                for app_id, keep in fair_cuts(sizes[tenant], share):
-                    self._trim("app_id = ? AND tenant = ?", (app_id, tenant), keep)
+            for table in ("outages", "intervals"):
+                database.execute(f'DELETE FROM {table} WHERE "end" < ?', (now - RETENTION_SECONDS,))
+            for app, keep in self._cuts("outages", max_outages):
+                self._trim(_APP, app, keep)
+            query = "SELECT app_id, tenant FROM intervals GROUP BY 1, 2 HAVING count(*) > ?"
+            for app in database.execute(query, (MAX_INTERVALS_PER_APP,)).fetchall():
+                self._shrink(app, MAX_INTERVALS_PER_APP)
+            for app, keep in self._cuts("intervals", max_intervals):
+                self._shrink(app, keep)
 
     def find(self, selection: Selection) -> GatewayHistory:
-        """Return the newest selected outages, with the downtime of gateways that concerned them."""
-        tenants = selection.tenants
-        of_tenants = "1" if tenants is None else f"tenant IN ({_placeholders(tenants)})"
-        of_app = "app_id = ?" if selection.app_id else "app_id != ''"
-        app = (selection.app_id,) if selection.app_id else ()
-        # The plus keeps SQLite from reading all outages of a tenant to find those of one app.
-        of_owner = f"+{of_tenants}" if selection.app_id or selection.hostnames else of_tenants
+        """Return the newest selected records, with the downtime of gateways that concerned them."""
+        owned, owners = _owned(selection)
         found: list[Outage] = []
         if names := selection.hostnames:
             where = f"name != '' AND name IN ({_placeholders(names)}) AND +app_id != ''"
-            found += self._select(f"{where} AND {of_owner}", (*names, *(tenants or ())), selection)
+            found += self._select(f"{where} AND {owned}", (*names, *owners), selection)
+        history: dict[str, Any] = {}
         if selection.app_id or not names:
-            where = f"{of_app} AND {of_owner}"
-            values = (*app, *(tenants or ()))
+            where = f"{'app_id = ?' if selection.app_id else 'app_id != ?'} AND {owned}"
+            values = (selection.app_id, *owners)
             found += self._select(f"{where} AND name = ''" if names else where, values, selection)
-            query = f"SELECT min(since) FROM apps WHERE {where}"
-            is_everything = tenants is None and not app
-            (since,) = (0.0,) if is_everything else self._database.execute(query, values).fetchone()
+            history = self._find_requests(where, values, selection, found)
+            query = f"SELECT count(*), min(start) FROM ({_APPS_SINCE}) WHERE {where}"
+            history["apps"], since = self._database.execute(query, values).fetchone()
+            history["running_since"] = since
+            if selection.tenants is None and not selection.app_id:
+                since = 0.0
             if since is not None:
                 found += self._select("app_id = '' AND start >= ?", (since,), selection)
         found.sort(key=lambda outage: outage.start, reverse=True)
-        return GatewayHistory(outages=found[: selection.limit], recorded_since=self._recorded_since)
+        return GatewayHistory(
+            outages=found[: selection.limit], recorded_since=self._recorded_since, **history
+        )
+
+    def _find_requests(
+        self, where: str, values: Sequence[object], selection: Selection, periods: list[Outage]
+    ) -> dict[str, Any]:
+        """Return the fields of a `GatewayHistory` that come from intervals."""
+        sums = self._database.execute(
+            "SELECT total(served), total(failed), total(abandoned) FROM intervals "
+            f'WHERE {where} AND start <= ? AND "end" >= ?',
+            (*values, selection.until, selection.since),
+        ).fetchone()
+        # An outage is returned whole, although the selection may cover only a part of it.
+        since = min([selection.since, *(item.start for item in periods)])
+        until = max([selection.until, *(item.end or math.inf for item in periods)])
+        margin = math.inf if selection.app_id else _READ_MARGIN_SECONDS
+        read = self._intervals(
+            f'{where} AND start <= ? AND "end" >= ? ORDER BY +start DESC LIMIT {_MAX_READ}',
+            (*values, until + margin, since - margin),
+        )
+        intervals = _for_answer(periods, read, since, until)
+        complete_since = read[-1].start if len(read) == _MAX_READ else 0.0
+        if len(intervals) > MAX_INTERVALS_PER_ANSWER:
+            intervals.sort(key=lambda item: item.end, reverse=True)
+            complete_since = max(complete_since, intervals[MAX_INTERVALS_PER_ANSWER].end)
+        return {
+            "intervals": intervals[:MAX_INTERVALS_PER_ANSWER],
+            "requests": Requests._make(map(int, sums)),
+            "complete_since": complete_since,
+        }
+
+    def _intervals(self, where: str, values: Sequence[object]) -> list[Interval]:
+        rows = self._database.execute(f"SELECT * FROM intervals WHERE {where}", values)
+        return [
+            Interval._make((*row, tuple(json.loads(paths)), waited, verdict))
+            for *row, paths, waited, verdict in rows
+        ]
+
+    def _put_intervals(self, intervals: Iterable[Interval]) -> None:
+        self._database.executemany(
+            f"REPLACE INTO intervals VALUES (:{', :'.join(Interval._fields)})",
+            (item._asdict() | {"paths": json.dumps(item.paths)} for item in intervals),
+        )
+
+    def _cuts(self, table: str, capacity: int) -> Iterator[tuple[tuple[str, str], int]]:
+        """Yield the apps that have more than their share of a table, with that share."""
+        if self._database.execute(f"SELECT count(*) FROM {table}").fetchone()[0] <= capacity:
+            return
+        sizes: defaultdict[str, dict[str, int]] = defaultdict(dict)
+        query = f"SELECT tenant, app_id, count(*) FROM {table} GROUP BY tenant, app_id"
+        for tenant, app_id, count in self._database.execute(query):
+            sizes[tenant][app_id] = count
+        totals = {tenant: sum(apps.values()) for tenant, apps in sizes.items()}
+        for tenant, share in fair_cuts(totals, capacity):
+            for app_id, keep in fair_cuts(sizes[tenant], share):
+                yield (app_id, tenant), keep
+
+    def _shrink(self, app: tuple[str, str], keep: int) -> None:
+        """Sum up an app's older intervals by hour, or else by day, and only then delete some."""
+        database = self._database
+        rows = database.execute(f"SELECT * FROM outages WHERE name = '' AND {_APP}", app)
+        periods = list(map(Outage._make, rows))
+        intervals = self._intervals(f"{_APP} ORDER BY start DESC", app)
+        # The newest ones stay as they are, because their outage may not be decided yet.
+        recent_since = intervals[int(keep * _NEWEST_SHARE)].start
+        recent = [item for item in intervals if item.start > recent_since]
+        for seconds in (3_600, 86_400):
+            sums = condense(periods, intervals, partial(_bucket, seconds, recent_since))
+            older = [item for item in sums if item.start <= recent_since]
+            if len(recent) + len(older) <= keep:
+                break
+        older.sort(key=lambda item: (item.verdict == "outage", item.failed + item.abandoned))
+        database.execute(f"DELETE FROM intervals WHERE {_APP} AND start <= ?", (*app, recent_since))
+        self._put_intervals(older[::-1][: keep - len(recent)])
 
     def _select(self, where: str, values: Sequence[object], selection: Selection) -> list[Outage]:
         rows = self._database.execute(
@@ -274,6 +375,57 @@ def fair_cuts[K](sizes: Mapping[K, int], capacity: int) -> Iterator[tuple[K, int
         capacity -= share
         if share < size:
             yield name, share
+
+
+def _owned(selection: Selection) -> tuple[str, list[object]]:
+    """Return the condition for the records that belong to the caller, and its values."""
+    conditions = ["1"]
+    values: list[object] = []
+    if selection.tenants is not None:
+        # The plus keeps SQLite from reading all records of a tenant to find those of one app.
+        plus = "+" if selection.app_id or selection.hostnames else ""
+        conditions.append(f"{plus}tenant IN ({_placeholders(selection.tenants)})")
+        values += selection.tenants
+    for tenant, (start, end) in selection.tenures.items():
+        conditions.append("(+tenant != ? OR +start >= ? AND +start < ?)")
+        values += tenant, start, end
+    if selection.apps is not None:
+        conditions.append(f"+app_id IN ({_placeholders(selection.apps)})")
+        values += selection.apps
+    return " AND ".join(conditions), values
+
+
+def _for_answer(
+    periods: Iterable[Outage], intervals: Iterable[Interval], since: float, until: float
+) -> list[Interval]:
+    """Return the intervals that matter for a period, or their sums if they are too many."""
+    apps = defaultdict[tuple[str, str], tuple[list[Outage], list[Interval]]](lambda: ([], []))
+    for interval in intervals:
+        apps[interval.app_id, interval.tenant][1].append(interval)
+    for period in periods:
+        if not period.name and (app := (period.app_id, period.tenant)) in apps:
+            apps[app][0].append(period)
+    exact: list[Interval] = []
+    summed: list[Interval] = []
+    for own_periods, own in apps.values():
+        sums = _within(condense(own_periods, own), since, until)
+        outages = [item for item in sums if item.verdict == "outage"]
+        start = min([since, *(item.start for item in outages)])
+        end = max([until, *(item.end for item in outages)])
+        exact += _within(own, start, end)
+        summed += sums if outages else ()
+    return exact if len(exact) <= MAX_INTERVALS_PER_ANSWER else summed
+
+
+def _within(intervals: Iterable[Interval], since: float, until: float) -> list[Interval]:
+    """Return the intervals that can be part of an outage which overlaps a period."""
+    since -= QUIET_SECONDS
+    until += QUIET_SECONDS
+    return [item for item in intervals if item.end >= since and item.start <= until]
+
+
+def _bucket(seconds: int, recent_since: float, interval: Interval) -> float | None:
+    return None if interval.start > recent_since else interval.start // seconds
 
 
 def _seconds(outage: Outage) -> float:

@@ -40,6 +40,7 @@ async def test_a_tenant_sees_its_outages_on_a_timeline(chromium: Chromium, tmp_p
         async with open_dashboard(chromium, gateway, bearer, route="apps/shop") as dashboard:
             await dashboard.wait_text("The gateway was stopped or drained.")
             await dashboard.wait_text(", ongoing")
+            await dashboard.wait_text("Unavailable for")
             assert await dashboard.page.evaluate(VISIBLE_BARS) == [1, 0, 1]
             await dashboard.screenshot(tmp_path / "outages.png")
             for theme in THEMES:

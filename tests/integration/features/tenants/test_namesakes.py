@@ -12,7 +12,7 @@ from smartgw.control.readiness import ReadinessTracker
 from smartgw.features.hosts.feature import HostsFeature
 from smartgw.features.hosts.registry.records import HostState
 from smartgw.features.status.apps import enrolled, findings
-from smartgw.features.status.outages import tracker
+from smartgw.features.status.outages import periods
 from smartgw.features.traffic.feature import TrafficFeature
 from tests.support.hosts.bus_messages import SimulatedHost
 from tests.support.hosts.pool import PoolDriver, enrollment
@@ -188,7 +188,8 @@ async def test_a_restarted_gateway_is_up_and_knows_the_age_of_its_problems(
     nats, tmp_path, monkeypatch
 ):
     monkeypatch.setattr(findings, "RESTART_SECONDS", 0.0)
-    monkeypatch.setattr(tracker, "STARTUP_SECONDS", 0.0)
+    monkeypatch.setattr(periods, "STARTUP_SECONDS", 0.0)
+    monkeypatch.setattr(periods, "BRIEF_SECONDS", 0.0)
     monkeypatch.setattr(enrolled, "CONNECT_SECONDS", 0.0)
 
     async def age(gateway):
@@ -205,7 +206,10 @@ async def test_a_restarted_gateway_is_up_and_knows_the_age_of_its_problems(
     async with started(nats, tmp_path) as gateway:
         assert await gateway.run("status") == 0
         await gateway.ok("PUT apps/shop", {})
+        await gateway.ok("PUT apps/shop/rules", {"plugins": [{"respond": {"status": 200}}]})
+        await eventually(gateway, "GET outages", lambda body: body["summary"]["availability"])
         await gateway.ok("PUT enrollments/east/h1", {"key": HOST_KEY, "apps": ["shop"]})
+        await gateway.ok("DELETE apps/shop/rules?force=true")
         since, restarted_at = await age(gateway)
         assert restarted_at is not None
         (outage,) = (await eventually(gateway, "GET outages", lambda body: body["outages"]))[

@@ -1,27 +1,42 @@
 """How outages are recognized, stored and merged."""
 
 import os
+import random
 import sqlite3
+import zlib
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from smartgw.control.health.heartbeat import MAX_BYTES
 from smartgw.control.live_status import LiveState, Status
 from smartgw.features.status.outages.api import hostname_in
+from smartgw.features.status.outages.availability import availability, unavailable_seconds
+from smartgw.features.status.outages.derive import derive
 from smartgw.features.status.outages.downtime import Ending, downtime, downtime_before_start
-from smartgw.features.status.outages.merge import merge
+from smartgw.features.status.outages.intervals import IntervalCounter
+from smartgw.features.status.outages.periods import STARTUP_SECONDS, StatusPeriods
+from smartgw.features.status.outages.reader import Found, as_outages, combine
 from smartgw.features.status.outages.records import (
+    MAX_PER_ANSWER,
     RETENTION_SECONDS,
     GatewayHistory,
+    Interval,
     Outage,
     OutageKey,
+    Requests,
     Selection,
 )
-from smartgw.features.status.outages.store import MAX_PER_SUBJECT, Batch, OutageStore, is_temporary
-from smartgw.features.status.outages.tracker import STARTUP_SECONDS, OutageTracker
-from smartgw.telemetry.app_outcomes import ABANDONED, APP_ERROR, Outcomes, RequestGroup, path_digest
+from smartgw.features.status.outages.store import (
+    MAX_PER_SUBJECT,
+    Batch,
+    OutageStore,
+    is_temporary,
+)
+from smartgw.features.tenants.former import FormerTenants
+from smartgw.telemetry.app_outcomes import APP_ERROR, Outcomes, RequestGroup
 
 LIVE = Status(state=LiveState.LIVE, message="", since=0)
 DOMAIN = "shop.example.com"
@@ -35,121 +50,91 @@ def outage(start: float, end: float | None, app_id: str = "shop", **fields: Any)
     return Outage(app_id, "", "acme", start, end, "down", "no_hosts", "")._replace(**fields)
 
 
+def errors(start: float, end: float, failed: int, **fields: Any) -> Interval:
+    interval = Interval("shop", "acme", start, end, APP_ERROR, failed=failed, vital=failed)
+    return interval._replace(**fields)
+
+
+def calm(start: float, end: float, served: int) -> Interval:
+    return Interval("shop", "acme", start, end, served=served)
+
+
+def history(*records: Outage | Interval) -> GatewayHistory:
+    return GatewayHistory(
+        outages=[item for item in records if isinstance(item, Outage)],
+        intervals=[item for item in records if isinstance(item, Interval)],
+        recorded_since=0,
+    )
+
+
 class Story:
-    """Drives a tracker second by second, and collects what it stores."""
+    """Changes a status second by second, and collects the periods that are stored."""
 
     def __init__(self, *interrupted: Outage, name: str = "") -> None:
         self.now = 1000.0
-        self.tracker = OutageTracker(self.now, interrupted)
+        self.periods = StatusPeriods(self.now, interrupted)
         self.stored: dict[OutageKey, Outage] = {}
         self.writes = 0
         self._name = name
         self._status: Status | None = None
+        self._failed_at = 0.0
 
-    def stays(
-        self,
-        after: Status,
-        seconds: float,
-        *,
-        failed: int = 0,
-        served: int = 0,
-        path: bytes = b"/",
-        reason: str = APP_ERROR,
-    ) -> Story:
-        paths = {path_digest(path)}
-        failures = {reason: RequestGroup(failed, paths)} if failed else {}
-        outcomes = Outcomes(RequestGroup(served, paths), failures)
-        subject = "shop", self._name
-        self.tracker.observe(subject, "acme", self._status, after, self.now, has_run=True)
+    def stays(self, after: Status, seconds: float, *, fails: bool = False) -> Story:
+        self.periods.observe(("shop", self._name), "acme", self._status, after, self.now)
         self._status = after
         for _ in range(int(seconds)):
             self.now += 1
-            self.tracker.count("shop", served, failed, self.now)
-            self.tracker.count_errors("shop", "acme", outcomes, self.now)
-            for item in filter(None, self.tracker.changes(self.now)):
+            if fails:
+                self._failed_at = self.now
+            for item in filter(None, self.periods.changes(self.now, lambda _: self._failed_at)):
                 self.stored[item.key] = item
                 self.writes += 1
         return self
 
     @property
     def summary(self) -> list[tuple[object, ...]]:
-        return [(item.start, item.end, item.reason, item.failed) for item in self.stored.values()]
+        return [(item.start, item.end, item.reason) for item in self.stored.values()]
 
 
-def test_an_outage_keeps_its_first_cause_and_the_failures_before_it_was_noticed() -> None:
-    story = Story().stays(LIVE, 10, served=9, failed=1).stays(LIVE, 3, failed=2)
-    story.stays(status("app_unreachable"), 20, failed=2).stays(status("no_hosts"), 20, failed=2)
-    story.stays(LIVE, 1, failed=1).stays(LIVE, 10, served=5)
-    assert story.summary == [(1011, 1053, "app_unreachable", 87)]
+def test_a_period_keeps_its_first_cause() -> None:
+    story = Story().stays(LIVE, 10).stays(status("app_unreachable"), 20)
+    story.stays(status("no_hosts"), 20).stays(status("requests_failing"), 20)
+    assert story.summary == [(1010, 1050, "app_unreachable")]
 
 
-def test_an_app_that_answers_only_errors_is_down_from_the_first_to_the_last() -> None:
-    story = Story().stays(status("no_hosts"), 0)
-    story.stays(LIVE, 15, failed=1).stays(status("requests_failing"), 45, failed=1)
-    story.stays(status("requests_failing", "degraded"), 15, served=1).stays(LIVE, 5)
-    assert story.summary == [(1001, 1060, "requests_failing", 60)]
+def test_a_suspension_is_a_period_of_its_own() -> None:
+    story = Story().stays(LIVE, 1).stays(status("no_hosts"), 15)
+    story.stays(status("app_suspended"), 5).stays(LIVE, 5)
+    assert story.summary == [(1001, 1016, "no_hosts"), (1016, 1021, "app_suspended")]
 
 
-@pytest.mark.parametrize(
-    ("served", "expected"), [(0, [(1001, 1601, "requests_failing", 7)]), (1, [])]
-)
-def test_a_quiet_app_is_down_if_all_its_requests_fail(served: int, expected: list[object]) -> None:
-    story = Story()
-    for _ in range(7):
-        story.stays(LIVE, 1, failed=1).stays(LIVE, 1, served=served).stays(LIVE, 98)
-    assert story.summary == expected
+@pytest.mark.parametrize("fails", [True, False])
+def test_a_brief_period_is_stored_only_if_a_request_failed(fails: bool) -> None:
+    story = Story().stays(LIVE, 1).stays(status("no_hosts"), 5).stays(LIVE, 1, fails=fails)
+    assert story.stays(LIVE, 5).summary == [(1001, 1006, "no_hosts")] * fails
 
 
-@pytest.mark.parametrize(
-    ("paths", "reason", "is_outage"),
-    [
-        ([b"/broken"], APP_ERROR, False),
-        ([b"/", b"/cart"], ABANDONED, False),
-        ([b"/"], APP_ERROR, True),
-        ([b"/api"], APP_ERROR, True),
-        ([b"/broken", b"/cart"], APP_ERROR, True),
-        ([b"/cart"], "no_upstream", True),
-    ],
-)
-def test_one_broken_url_is_no_outage_of_a_quiet_app(
-    paths: list[bytes], reason: str, is_outage: bool
-) -> None:
-    story = Story().stays(LIVE, 1, served=1, path=b"/api")
-    for path in paths * 7:
-        story.stays(LIVE, 1, failed=1, path=path, reason=reason).stays(LIVE, 30)
-    assert bool(story.summary) is is_outage
-
-
-def test_a_suspension_is_an_outage_of_its_own() -> None:
-    story = Story().stays(LIVE, 1).stays(status("no_hosts"), 5)
-    story.stays(status("app_suspended"), 5, failed=1).stays(LIVE, 5)
-    assert story.summary == [(1001, 1006, "no_hosts", 0), (1006, 1011, "app_suspended", 5)]
-
-
-def test_a_blip_that_nobody_noticed_is_no_outage() -> None:
-    assert Story().stays(LIVE, 1).stays(status("no_hosts"), 1).stays(LIVE, 5).summary == []
-
-
-def test_hosts_that_reconnect_after_a_restart_cause_no_outage() -> None:
-    story = Story().stays(status("no_hosts", "pending"), 10, failed=1).stays(LIVE, 5)
+def test_hosts_that_reconnect_after_a_restart_cause_no_period() -> None:
+    story = Story().stays(status("no_hosts", "pending"), 20, fails=True).stays(LIVE, 5)
     assert story.summary == []
     story = Story().stays(status("no_hosts", "pending"), STARTUP_SECONDS)
-    assert story.summary == [(1000, None, "no_hosts", 0)]
+    assert story.summary == [(1000, None, "no_hosts")]
 
 
-def test_an_outage_continues_across_a_restart() -> None:
-    story = Story(outage(500, 900, failed=7)).stays(status("no_hosts", "pending"), 5, failed=1)
-    assert story.stays(LIVE, 5).summary == [(500, 1005, "no_hosts", 12)]
-    story = Story(outage(500, 900)).stays(LIVE, 5).stays(status("no_hosts"), 5)
-    assert story.summary == [(1005, None, "no_hosts", 0)]
+def test_a_period_continues_across_a_restart() -> None:
+    story = Story(outage(500, 900, failed=7)).stays(status("no_hosts", "pending"), 5)
+    assert list(story.stays(LIVE, 5).stored.values()) == [outage(500, 1005, failed=7)]
+    story = Story(outage(500, 900)).stays(LIVE, 5).stays(status("no_hosts"), 15)
+    assert story.summary == [(1005, None, "no_hosts")]
 
 
-def test_an_ongoing_outage_is_read_with_the_failures_that_are_not_stored_yet() -> None:
-    story = Story().stays(LIVE, 1).stays(status("no_hosts"), 3)
-    story.stays(status("no_hosts"), 2, failed=4)
-    (stored,) = story.stored.values()
-    assert (stored.failed, story.tracker.latest(stored).failed) == (0, 8)
-    assert story.tracker.latest(earlier := outage(1, 2)) == earlier
+def test_an_app_that_works_is_not_counted() -> None:
+    counter = IntervalCounter()
+    counter.add("shop", "acme", Outcomes(failed={APP_ERROR: RequestGroup(1)}), 0)
+    for second in range(1, 300):
+        counter.add("shop", "acme", Outcomes(RequestGroup(5)), second)
+        counter.add("blog", "acme", Outcomes(RequestGroup(5)), second)
+    assert Requests.of(list(counter.take().values())) == (300, 1, 0)
 
 
 def test_an_idle_outage_is_written_once() -> None:
@@ -186,8 +171,8 @@ def merged(missing: tuple[str, ...] = (), **outages: list[Outage]) -> list[tuple
         name: GatewayHistory(outages=items, recorded_since=0) for name, items in outages.items()
     }
     return [
-        (item.start, item.end, item.state, item.failed, *gateways)
-        for item, gateways in merge(histories, missing)
+        (item.start, item.end, item.state, requests.failed, *gateways)
+        for item, gateways, requests, _ in derive(histories, 100, missing)
     ]
 
 
@@ -218,6 +203,73 @@ def test_a_gateway_that_was_killed_for_its_memory_says_so() -> None:
     full = downtime("a", "gateway_memory_full", 10, 22)
     assert downtime_before_start("a", Ending.CRASHED, 22, full) == full._replace(end=None)
     assert downtime_before_start("a", Ending.REPLACED, 22, None) is None
+
+
+def test_an_app_that_another_gateway_serves_is_not_down() -> None:
+    histories = {"a": history(errors(0, 59, 60)), "b": history(calm(10, 59, 60))}
+    ((item, gateways, requests, loss),) = derive(histories, 1000)
+    assert (item.state, gateways, requests, loss) == ("degraded", ["a"], (60, 60, 0), 0.5)
+
+
+def test_an_outage_of_requests_lasts_until_they_are_served_or_stop() -> None:
+    def end(now: float, *later: Interval) -> float | None:
+        return derive({"a": history(errors(0, 30, 30), *later)}, now)[0].outage.end
+
+    assert (end(40), end(90), end(50, calm(31, 50, 20))) == (None, 30, 30)
+
+
+def test_gateways_of_both_formats_report_one_outage_with_all_failures() -> None:
+    old = history(outage(10, 70, failed=4, reason="requests_failing"))
+    new = history(errors(5, 59, 9))
+    ((item, gateways, requests, _),) = derive({"a": old, "b": new}, 1000)
+    assert (item.start, item.end, requests.failed, gateways) == (5, 70, 13, ["a", "b"])
+    (told,) = as_outages(new, Selection(since=0, until=99), 1000)["outages"]
+    assert (told.start, told.end, told.state, told.failed) == (5, 59, "down", 9)
+
+
+# ---- availability ----
+
+
+@pytest.mark.parametrize(
+    ("records", "apps", "expected"),
+    [
+        ([outage(-50, 10), outage(990, None)], 1, 20),
+        ([outage(100, 200), downtime("a", "gateway_crashed", 150, 250)], 1, 150),
+        ([errors(100, 150, 10, served=40)], 1, 10),
+        ([outage(100, 200, state="read_only"), errors(100, 150, 10, served=90)], 1, 10),
+        ([outage(100, 200), outage(100, 200, reason="app_suspended")], 1, 100),
+        ([outage(100, 200), downtime("a", "gateway_crashed", 300, 310)], 4, 35),
+    ],
+)
+def test_each_lost_second_counts_once(
+    records: list[Outage | Interval], apps: int, expected: float
+) -> None:
+    outages = derive({"a": history(*records)}, 1000)
+    assert unavailable_seconds(outages, 0, 1000, apps) == pytest.approx(expected)
+
+
+def test_only_the_time_without_any_gateway_is_lost() -> None:
+    first = history(downtime("a", "gateway_stopped", 0, 100))
+    second = history(downtime("b", "gateway_stopped", 90, 500))
+    outages = derive({"a": first, "b": second}, 1000)
+    assert unavailable_seconds(outages, 0, 1000, 1) == pytest.approx(10)
+
+
+def test_no_outage_is_rounded_away() -> None:
+    assert [availability(lost, 1e7) for lost in (0, 0.1, 1e7)] == [1, 0.999999, 0]
+    assert availability(0, 0) is None
+
+
+def test_a_namesake_is_shown_nothing_that_an_old_gateway_sends() -> None:
+    def owners(*tenants: str) -> list[str]:
+        selection = Selection(since=0, until=1000, tenants=tenants or None)
+        answer = history(outage(600, 700), outage(10, 20))
+        found = combine({"a": answer}, selection, FormerTenants({"acme": [500]}), 1000)
+        return [item.outage.tenant for item in found.outages]
+
+    assert owners() == ["acme", "acme~1970-01-01"]
+    assert owners("acme") == ["acme"]
+    assert owners("acme~1970-01-01") == ["acme~1970-01-01"]
 
 
 # ---- the store ----
@@ -305,10 +357,72 @@ def test_a_full_history_takes_from_the_largest_app_of_the_largest_tenant(
     put(store, *(outage(n, n + 1, f"app-{n}", tenant="noisy") for n in range(100)))
     put(store, outage(1, 2, "blog"), *(outage(n, n + 1) for n in range(30)))
     put(store, outage(1, 2, "wiki", tenant="quiet"))
-    store.prune(200, capacity=41)
+    store.prune(200, max_outages=41)
     sizes = [len(starts(store, tenants=(name,))) for name in ("quiet", "acme", "noisy")]
     assert sizes == [1, 20, 20]
     assert starts(store, app_id="blog") == [1]
+
+
+def put_intervals(store: OutageStore, intervals: list[Interval]) -> None:
+    store.write(Batch(intervals={item.key: item for item in intervals}))
+
+
+def read(store: OutageStore, **fields: Any) -> Found:
+    selection = Selection(**{"since": 0, "until": 1e7, **fields})
+    return combine({"a": store.find(selection)}, selection, FormerTenants({}), 1e7)
+
+
+def test_an_app_with_constant_stray_errors_keeps_its_outages_and_counts(
+    store: OutageStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("smartgw.features.status.outages.store.MAX_INTERVALS_PER_APP", 999)
+    minutes = range(0, 60_000, 60)
+    down = {*minutes[50:200], minutes[700]}
+    intervals = [errors(at, at + 59, 100 if at in down else 1) for at in minutes]
+    put_intervals(store, [item._replace(served=100 - item.failed) for item in intervals])
+    expected = [(42_000, 42_059, 100), (3_000, 11_999, 15_000)]
+    for _ in range(2):
+        found = read(store, app_id="shop")
+        listed = [(item.start, item.end, counts.failed) for item, _, counts, _ in found.outages]
+        assert (listed, found.is_truncated) == (expected, False)
+        assert found.requests.failed == len(minutes) + 99 * len(down)
+        (part,) = read(store, app_id="shop", since=7_000, until=7_001).outages
+        assert part == found.outages[1]
+        store.prune(0)
+    assert store._database.execute("SELECT count(*) FROM intervals").fetchone()[0] < 300
+    store.prune(0, max_intervals=5)
+    assert len(read(store, app_id="shop").outages) == 2
+
+
+def test_a_full_answer_fits_in_a_message_and_says_what_it_covers(store: OutageStore) -> None:
+    seeded = random.Random(1)
+    apps = [f"customer-{seeded.getrandbits(48):x}" for _ in range(1_000)]
+    times = [1.8e9 + 600 * (number + seeded.random()) for number in range(len(apps))]
+    failures = (
+        errors(round(at, 2), round(at + 9, 2), 50, app_id=app, tenant=app, paths=(int(at) % 999,))
+        for app, at in zip(apps, times, strict=True)
+    )
+    put_intervals(store, list(failures))
+    put(
+        store,
+        *(
+            outage(at, at + 9, app, tenant=app, message=f'App "{app}" has no hosts.')
+            for app, at in zip(apps, times, strict=True)
+        ),
+    )
+    selection = Selection(since=0, until=2e9)
+    answer = store.find(selection)
+    assert len(zlib.compress(answer.model_dump_json().encode(), 1)) < MAX_BYTES
+    found = combine({"a": answer}, selection, FormerTenants({}), 2e9)
+    assert (found.is_truncated, found.since) == (True, times[-MAX_PER_ANSWER])
+    assert [item.requests.failed for item in found.outages] == [50] * MAX_PER_ANSWER
+
+
+def test_counts_include_only_the_apps_and_times_of_the_caller(store: OutageStore) -> None:
+    put_intervals(store, [errors(1, 2, 1), errors(600, 601, 2), errors(600, 601, 4, app_id="blog")])
+    own = {"tenants": ("acme",), "tenures": {"acme": (500, 1e9)}}
+    selections = ({}, own, {**own, "apps": ("shop",)}, {"tenants": ("rival",)}, {"until": 100})
+    assert [read(store, **fields).requests.failed for fields in selections] == [7, 6, 2, 0, 1]
 
 
 def test_outages_expire_after_their_end(store: OutageStore) -> None:
@@ -330,6 +444,7 @@ def test_other_apps_add_no_work_to_a_query(store: OutageStore, fields: dict[str,
         apps = {f"z{n}": ("acme", 0) for n in numbers}
         outages = (outage(1, 2, app, name=name) for app in apps for name in ("", f"{app}.test"))
         put(store, *outages, apps=apps)
+        put_intervals(store, [errors(1, 2, 9, app_id=app) for app in apps])
 
     put(store, outage(1, 2), apps={"shop": ("acme", 0)})
     add_apps(range(10))

@@ -5,6 +5,7 @@ import { setQuery } from "../../core/router.js";
 import {
   card,
   coverageNote,
+  details,
   html,
   loadStyles,
   nothing,
@@ -30,13 +31,22 @@ import { optional } from "../shared/common.js";
  * @property {string[]} gateways
  */
 
+/**
+ * @typedef {object} Summary
+ * @property {string} since
+ * @property {number | null} availability
+ * @property {number} unavailable_seconds
+ * @property {number} failed_requests
+ * @property {number} abandoned_requests
+ */
+
 /** @typedef {{since: number, until: number, range: string, day: string}} Period In milliseconds. */
 
 loadStyles(new URL("./outages.css", import.meta.url));
 
 const DAY_MS = 86_400_000;
 /** @type {Record<string, number>} */
-const RANGE_DAYS = { "24h": 1, "7d": 7, "30d": 30, "90d": 90 };
+const RANGE_DAYS = { "1h": 1 / 24, "24h": 1, "7d": 7, "30d": 30, "90d": 90 };
 const DEFAULT_RANGE = "7d";
 const LANES = { app: "App", hostname: "Hostnames", gateway: "Gateways" };
 const MAX_DRAWN = 400;
@@ -54,7 +64,7 @@ let cached = null;
  */
 function periodOf({ outages, day = "" }) {
   const midnight = Date.parse(`${day}T00:00:00Z`);
-  if (midnight > 0) return { since: midnight, until: midnight + DAY_MS, range: "", day };
+  if (midnight > 0) return { since: midnight, until: midnight + DAY_MS - 1, range: "", day };
   const range = Object.hasOwn(RANGE_DAYS, outages) ? outages : DEFAULT_RANGE;
   return { since: now() - RANGE_DAYS[range] * DAY_MS, until: now(), range, day: "" };
 }
@@ -75,6 +85,16 @@ export async function loadOutages({ params, query }) {
 }
 
 /**
+ * Unlike `duration`, this tells 75 seconds from 100.
+ * @param {number} seconds
+ */
+function exactDuration(seconds) {
+  const unit = [DAY_MS / 1000, 3600, 60].find((size) => seconds >= size);
+  const rest = unit ? Math.floor(seconds % unit) : 0;
+  return rest ? `${duration(seconds)} ${duration(rest)}` : duration(seconds);
+}
+
+/**
  * Returns a time's position on the timeline, in percent.
  * @param {Period} period
  * @param {number} time
@@ -90,7 +110,7 @@ function position({ since, until }, time) {
 function bar(outage, period) {
   const left = Math.min(position(period, Date.parse(outage.start)), 100 - MIN_WIDTH);
   const right = position(period, outage.end ? Date.parse(outage.end) : now());
-  const label = `${dateTime(outage.start)}, ${duration(outage.duration_seconds)}: ${outage.message}`;
+  const label = `${dateTime(outage.start)}, ${exactDuration(outage.duration_seconds)}: ${outage.message}`;
   return svg`<rect class="outage outage-${outage.state}" x="${left}%" height="100%"
     width="${Math.max(MIN_WIDTH, right - left)}%"><title>${label}</title></rect>`;
 }
@@ -100,7 +120,10 @@ function timeline({ outages, period, recorded_since }) {
   const knownFrom = position(period, recorded_since ? Date.parse(recorded_since) : now());
   const knownTo = position(period, now());
   const lanes = Object.entries(LANES).map(([scope, label]) => {
-    const own = outages.filter((outage) => outage.scope === scope);
+    // The worst are drawn last, so that nothing covers them.
+    const own = outages
+      .filter((outage) => outage.scope === scope)
+      .sort((a, b) => Number(a.state === "down") - Number(b.state === "down"));
     return html`<span>${label}</span>
       <svg class="lane lane-${scope}" role="img" aria-label="${label}: ${count(own.length)} in this period">
         <rect class="recorded" x="${knownFrom}%" width="${Math.max(0, knownTo - knownFrom)}%" height="100%"></rect>
@@ -109,7 +132,7 @@ function timeline({ outages, period, recorded_since }) {
   });
   const isOneDay = period.until - period.since < 2 * DAY_MS;
   const ticks = [0, 0.25, 0.5, 0.75, 1].map((share) => {
-    const time = new Date(period.since + share * (period.until - period.since));
+    const time = new Date(Math.ceil(period.since + share * (period.until + 1 - period.since)));
     const text = isOneDay
       ? time.toISOString().slice(11, 16)
       : time.toLocaleDateString("en", { month: "short", day: "numeric", timeZone: "UTC" });
@@ -130,13 +153,26 @@ const COLUMNS = [
     title: "Duration",
     cell: (row) =>
       html`<span class="text-nowrap" title=${row.end ? `Until ${dateTime(row.end)}` : nothing}
-        >${duration(row.duration_seconds)}${row.end ? "" : ", ongoing"}</span>`,
+        >${exactDuration(row.duration_seconds)}${row.end ? "" : ", ongoing"}</span>`,
   },
   { title: "State", cell: statusBadge },
   { title: "Affected", cell: affected },
   { title: "Reason", cell: (row) => row.message },
   { title: "Failed requests", numeric: true, cell: (row) => count(row.failed_requests) },
+  { title: "Served", numeric: true, cell: (row) => count(row.served_requests) },
 ];
+
+/** @param {Summary} summary */
+function figures(summary) {
+  if (summary.availability === null) return nothing;
+  return details([
+    ["Availability", `${Number((100 * summary.availability).toFixed(4))}%`],
+    ["Measured from", dateTime(summary.since)],
+    ["Unavailable for", exactDuration(summary.unavailable_seconds)],
+    ["Failed requests", count(summary.failed_requests)],
+    ["Of these, abandoned", summary.abandoned_requests > 0 && count(summary.abandoned_requests)],
+  ]);
+}
 
 /** @param {Period} period */
 function periodPicker({ range, day }) {
@@ -156,10 +192,10 @@ function periodPicker({ range, day }) {
 /** @param {any} history The result of `loadOutages`. */
 export function outagesCard(history) {
   if (!history) return nothing;
-  const { outages, period, recorded_since, truncated, coverage } = history;
+  const { outages, summary, period, recorded_since, truncated, coverage } = history;
   const rows = period.day ? outages : outages.slice(0, MAX_LISTED);
   const notes = [
-    outages.length === 0 && "No outages in this period.",
+    outages.length === 0 && !truncated && "No outages in this period.",
     Date.parse(recorded_since) > period.since &&
       `The history begins at ${dateTime(recorded_since)}.`,
     truncated && "Older outages are not shown.",
@@ -168,7 +204,7 @@ export function outagesCard(history) {
   ];
   return card(
     { title: "Outages", subtitle: notes.filter(Boolean).join(" "), actions: periodPicker(period) },
-    html`${coverageNote(coverage)} ${timeline(history)}
+    html`${coverageNote(coverage)} ${figures(summary)} ${timeline(history)}
     ${rows.length ? table({ label: "Outages", columns: COLUMNS, rows }) : nothing}`,
   );
 }
