@@ -6,7 +6,9 @@ import logging
 import os
 import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator
+from contextlib import contextmanager
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -18,13 +20,14 @@ from smartgw.client.output import print_result
 from smartgw.client.parser import JSON, Command, argument
 from smartgw.features.changes.backup.archive import (
     Backup,
+    BackupFile,
     load_backup_key,
-    pack,
-    read_backup,
-    write_backup,
+    open_seekable,
+    writing_backup,
 )
 from smartgw.features.changes.backup.client import BucketClient, connect
-from smartgw.features.changes.backup.create import from_nats, split_recipient
+from smartgw.features.changes.backup.create import copy_usage, from_nats, split_recipient
+from smartgw.features.changes.backup.envelope import ReadKey
 from smartgw.features.changes.backup.sources import from_gateway
 from smartgw.features.gateways.records import INSTALLATIONS
 from smartgw.features.kinds import load_kinds
@@ -85,17 +88,17 @@ def _create(args: argparse.Namespace) -> int:
         notes.append(
             f"The file is encrypted with {keys[encryptor.key_id]}. Keep a copy of that key."
         )
-    summary, text = _describe(args, "Wrote and verified", backup, notes)
-    packed = pack(backup)
-    del backup  # encrypting makes three more copies, which need its memory
-    memory.trim_heap()
-    write_backup(args.file, packed, encryptor, recipient)
-    return print_result(args, summary, text)
+    with writing_backup(args.file, backup, encryptor, recipient) as append:
+        if not args.from_gateway:
+            copy = partial(copy_usage, backup=backup, append=append)
+            backup = with_nats(settings, config_path(args), copy)
+    return print_result(args, *_describe(args, "Wrote and verified", backup, notes))
 
 
 def _verify(args: argparse.Namespace) -> int:
     prepare_for_records()
-    backup = open_backup(args)
+    with open_backup(args) as file:
+        backup = file.read()
     return print_result(args, *_describe(args, "Verified", backup, _key_lines(backup, None)))
 
 
@@ -106,14 +109,14 @@ def _describe(
     summary: dict[str, object] = {
         "file": str(args.file),
         "created": backup.created,
-        "records": {kind.label: len(bucket.records) for kind, bucket in backup.buckets.items()},
+        "records": {kind.label: bucket.record_count for kind, bucket in backup.buckets.items()},
         "encryption_keys": sorted(backup.required_keys()),
     }
     created = f"{datetime.fromtimestamp(backup.created, UTC):%Y-%m-%d %H:%M:%S} UTC"
     lines = [
         f"{done} {args.file}, taken {created}.",
         *(
-            f"  {kind.label:<6} {len(bucket.records):,} records"
+            f"  {kind.label:<6} {bucket.record_count:,} records"
             for kind, bucket in backup.buckets.items()
         ),
         *notes,
@@ -153,18 +156,24 @@ async def _take(client: BucketClient, settings: Settings) -> Backup:
     return backup
 
 
-def open_backup(args: argparse.Namespace) -> Backup:
-    """Authenticate and read FILE with `BACKUP_KEY` or the gateway's keys. Raises CommandError."""
+@contextmanager
+def open_backup(args: argparse.Namespace) -> Iterator[BackupFile]:
+    """Authenticate FILE with `BACKUP_KEY` or the gateway's keys. Raises CommandError."""
+    key = _read_key(args)
+    with open_seekable(args.file) as file:
+        yield BackupFile(str(args.file), file, key)
+
+
+def _read_key(args: argparse.Namespace) -> ReadKey:
     if args.backup_key is not None:
-        return read_backup(args.file, load_backup_key(args.backup_key))
+        return load_backup_key(args.backup_key)
     try:
-        encryptor = _encryptor(load_settings(args))
+        return _encryptor(load_settings(args))
     except CommandError as error:
         raise CommandError(
             f"cannot authenticate {args.file} without a key. Pass --backup-key FILE, or use a "
             f"gateway's key: {error}"
         ) from None
-    return read_backup(args.file, encryptor)
 
 
 def _encryptor(settings: Settings) -> Encryptor:

@@ -5,6 +5,7 @@ import asyncio
 import shlex
 import sys
 import time
+from contextlib import nullcontext
 from dataclasses import asdict
 from pathlib import Path
 from typing import Final
@@ -25,7 +26,7 @@ from smartgw.client.errors import CommandError
 from smartgw.client.local_gateway import connectable
 from smartgw.client.output import print_result, report
 from smartgw.client.parser import JSON, Command, argument
-from smartgw.features.changes.backup.archive import Backup, BackupError
+from smartgw.features.changes.backup.archive import Backup, BackupError, BackupFile
 from smartgw.features.changes.backup.client import BucketClient
 from smartgw.features.changes.backup.history import record_restore
 from smartgw.features.changes.backup.plan import ForceReason, Plan, Sources, make_plan
@@ -96,10 +97,13 @@ def run(args: argparse.Namespace) -> int:
         args.only = [BucketKind.STATE.label]
         args.force = True  # naming the records is the confirmation
     settings = load_settings(args)
-    backup = None if args.file is None else open_backup(args)
-    result = with_nats(
-        settings, config_path(args), lambda client: _restore(client, settings, backup, args)
-    )
+    with nullcontext() if args.file is None else open_backup(args) as file:
+        backup = None if file is None else file.read()
+        result = with_nats(
+            settings,
+            config_path(args),
+            lambda client: _restore(client, settings, file, backup, args),
+        )
     has_restored_state = backup is not None and (
         not args.only or BucketKind.STATE.label in args.only
     )
@@ -113,7 +117,11 @@ def run(args: argparse.Namespace) -> int:
 
 
 async def _restore(
-    client: BucketClient, settings: Settings, backup: Backup | None, args: argparse.Namespace
+    client: BucketClient,
+    settings: Settings,
+    file: BackupFile | None,
+    backup: Backup | None,
+    args: argparse.Namespace,
 ) -> dict[str, object]:
     """Choose the sources, plan and write, and return the report for --json."""
     request = RestoreRequest(
@@ -134,7 +142,7 @@ async def _restore(
         in_use = " and ".join(map(client.name, plan.in_use))
         raise CommandError(_REFUSALS[plan.force_reasons[0]].format(in_use=in_use))
     else:
-        await _write(client, settings, sources, plan, args)
+        await _write(client, settings, file, sources, plan, args)
     return result
 
 
@@ -157,14 +165,14 @@ def _show_plan(
             status = "left unchanged" if target.source is None else "up to date"
             _print_progress(args, f"{name}: {status}")
             continue
-        records = plan.writes[kind].changes
+        records, additions = plan.writes[kind].changes, plan.writes[kind].additions
         _print_progress(
             args,
-            f"{name}: {pluralize(len(records.add), 'record')} to add, "
+            f"{name}: {pluralize(additions, 'record')} to add, "
             f"{len(records.overwrite):,} to overwrite, {len(records.delete):,} to delete",
         )
         changes[name] = {
-            "add": len(records.add),
+            "add": additions,
             "overwrite": len(records.overwrite),
             "delete": len(records.delete),
         }
@@ -210,7 +218,12 @@ def _describe_kept(args: argparse.Namespace, item: Kept) -> dict[str, str]:
 
 
 async def _write(
-    client: BucketClient, settings: Settings, sources: Sources, plan: Plan, args: argparse.Namespace
+    client: BucketClient,
+    settings: Settings,
+    file: BackupFile | None,
+    sources: Sources,
+    plan: Plan,
+    args: argparse.Namespace,
 ) -> None:
     for kind, write in plan.writes.items():
         target = sources.targets[kind]
@@ -227,6 +240,7 @@ async def _write(
                 repair=target.is_repair,
                 keep_later=write.keep_later,
                 from_gateway=sources.from_gateway,
+                read_streamed=tuple if file is None else file.usage,
             )
         except BackupError as error:
             # NATS can deadlock when a write replaces a message that it cannot read.
@@ -282,7 +296,7 @@ COMMAND = Command(
             metavar="FILE",
             type=Path,
             nargs="?",
-            help="backup file created by `smartgw backup create`",
+            help="backup file created by `smartgw backup create`, or - for standard input",
         ),
         *CONFIG_OPTIONS,
         BACKUP_KEY,

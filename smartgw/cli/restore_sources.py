@@ -60,16 +60,20 @@ async def choose_sources(
     # ones.
     kinds = [kind for kind in reversed(DURABLE_BUCKETS) if not only or kind.label in only]
     found = [await _read_target(client, kind, settings) for kind in kinds]
-    targets = {target.kind: _with_source(target, settings, request) for target in found}
+    served = BucketSnapshot({})
+    if found[-1].kind is BucketKind.STATE:
+        served = _served_state(found[-1], settings)
+    targets = {target.kind: _with_source(target, served, settings, request) for target in found}
+    if (usage := targets.get(BucketKind.USAGE)) and usage.source is not None:
+        missing = await client.missing(usage.kind, usage.source.streamed_keys, usage.live)
+        targets[usage.kind] = replace(usage, source=replace(usage.source, streamed_keys=missing))
     chosen = {kind: target.source for kind, target in targets.items() if target.source is not None}
     if not request.ignore_missing_keys:
         _check_keys(Backup(time.time(), chosen), settings)
 
-    served = BucketSnapshot({})
     remnants: Records | BackupError = {}
     if BucketKind.STATE in chosen:
         state = targets[BucketKind.STATE]
-        served = _served_state(state, settings)
         may_discard = not request.from_gateway if backup is None else is_confirmed(state.live)
         if not may_discard:
             remnants = await _read_remnants(client, state)
@@ -83,13 +87,15 @@ async def choose_sources(
     )
 
 
-def _with_source(target: Target, settings: Settings, request: RestoreRequest) -> Target:
+def _with_source(
+    target: Target, served: BucketSnapshot, settings: Settings, request: RestoreRequest
+) -> Target:
     if request.backup is not None and request.reopen:
         return _with_reopened_records(target, request.backup, request.reopen)
     if request.backup is not None:
-        return _with_backup(target, request.backup, settings, request.config)
+        return _with_backup(target, request.backup, served.records, settings, request.config)
     if request.from_gateway:
-        return _with_gateway_copy(target, settings)
+        return _with_gateway_copy(target, served, settings)
     return replace(target, source=BucketSnapshot({})) if target.needs_restore else target
 
 
@@ -130,12 +136,13 @@ async def _read_remnants(client: BucketClient, state: Target) -> Records | Backu
         return error
 
 
-def _with_gateway_copy(target: Target, settings: Settings) -> Target:
+def _with_gateway_copy(target: Target, served: BucketSnapshot, settings: Settings) -> Target:
     """Choose a bucket's source for --from-gateway."""
     kind, live = target.kind, target.live
     is_state = kind is BucketKind.STATE
     if target.needs_restore:
-        copy = from_gateway(kind, settings)
+        # If the copy could not be read, reading it again raises the reason.
+        copy = served if is_state and served.records else from_gateway(kind, settings)
         if is_state and not copy.records:
             # Restoring an empty state would make the other gateways discard their copies.
             raise CommandError(
@@ -152,14 +159,16 @@ def _with_gateway_copy(target: Target, settings: Settings) -> Target:
     return target
 
 
-def _with_backup(target: Target, backup: Backup, settings: Settings, config: Path | None) -> Target:
+def _with_backup(
+    target: Target, backup: Backup, served: Records, settings: Settings, config: Path | None
+) -> Target:
     """Choose a bucket's source for the restore of a file."""
     kind = target.kind
     source = backup.buckets.get(kind)
     if source is None:
         return target
     if kind is BucketKind.STATE:
-        source = _keep_current(source, target, settings, config)
+        source = _keep_current(source, target, served, config)
     elif kind is BucketKind.CERTS and target.damage is not None:
         # A repair deletes the unreadable certificates that its source lacks.
         with suppress(BackupError):
@@ -182,10 +191,9 @@ def _state_copy(settings: Settings) -> BucketSnapshot:
 
 
 def _keep_current(
-    backup: BucketSnapshot, state: Target, settings: Settings, config: Path | None
+    backup: BucketSnapshot, state: Target, served: Records, config: Path | None
 ) -> BucketSnapshot:
     """Keep what a restore must not undo, using the gateway's copy if the bucket is lost."""
-    served = _served_state(state, settings).records
     membership = served or _saved_membership(config)
     is_rebuild = _is_rebuild(config)
     if not is_rebuild:  # in a rebuild, the missing clusters return with the keys in the backup

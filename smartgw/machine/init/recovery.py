@@ -1,5 +1,6 @@
 """`smartgw init --restore`: rebuilds an installation from a backup and the backup key."""
 
+import atexit
 import ctypes
 import json
 import os
@@ -11,9 +12,15 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import BinaryIO
 
 from smartgw.client.errors import CommandError
-from smartgw.features.changes.backup.archive import Backup, load_backup_key, read_backup
+from smartgw.features.changes.backup.archive import (
+    Backup,
+    BackupFile,
+    load_backup_key,
+    open_seekable,
+)
 from smartgw.features.changes.backup.revived import Revived, describe_revived, revived_credentials
 from smartgw.features.gateways.local.backup_key import BackupKey, SharedSecrets, published_key_ids
 from smartgw.features.gateways.local.directory import MachineDirectory
@@ -30,9 +37,9 @@ class Source:
     """A verified backup. `secrets` has the keys of each cluster, starting with the oldest."""
 
     path: Path
-    archive: bytes = field(repr=False)
+    archive: BinaryIO = field(repr=False)
     key_file: bytes = field(repr=False)
-    """The contents of both files, which the service user may not be allowed to open."""
+    """The open backup and the key's content, because the service user may not open the files."""
     key: BackupKey
     credentials: list[Revived]
     installation: Installation
@@ -54,7 +61,9 @@ def read(path: Path, key_file: Path) -> Source:
     """Verify a backup and decrypt its keys. Raises CommandError."""
     load_kinds()
     key = load_backup_key(key_file)
-    backup = read_backup(path, key)
+    archive = open_seekable(path)
+    atexit.register(archive.close)
+    backup = BackupFile(str(path), archive, key).read()
     installation = next(backup.records_of(INSTALLATIONS), None)
     if installation is None:
         raise CommandError(
@@ -78,7 +87,7 @@ def read(path: Path, key_file: Path) -> Source:
     return Source(
         local_apps=local_apps,
         path=path,
-        archive=path.read_bytes(),
+        archive=archive,
         key_file=key_file.read_bytes(),
         key=key,
         credentials=revived_credentials(backup.state, {}, time.time()),
@@ -142,11 +151,13 @@ def finish(directory: MachineDirectory, source: Source, given_apps: set[str]) ->
         )
         return []
     options = ["--config", str(directory.config), "--force", "--replicas", "1", "--json"]
-    with _memory_file(source.key_file) as key, _memory_file(source.archive) as archive:
-        options += [f"--backup-key=/proc/self/fd/{key}", f"/proc/self/fd/{archive}"]
+    os.lseek(source.archive.fileno(), 0, os.SEEK_SET)
+    with _memory_file(source.key_file) as key:
+        options += [f"--backup-key=/proc/self/fd/{key}", "-"]
         result = subprocess.run(
             [sys.executable, "-Pm", "smartgw", "backup", "restore", *options],
-            pass_fds=(key, archive),
+            stdin=source.archive,
+            pass_fds=(key,),
             capture_output=True,
             text=True,
         )

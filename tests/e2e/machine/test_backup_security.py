@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from smartgw.base.encryption import Encryptor
-from smartgw.features.changes.backup.archive import pack, read_backup, write_backup
+from smartgw.features.changes.backup.archive import read_backup
 from smartgw.features.gateways.local.backup_key import BackupKey, Recipient
 from smartgw.features.gateways.records import INSTALLATIONS
 from smartgw.features.gateways.rotation.backup_signer import signer_seed_of
@@ -21,6 +21,7 @@ from smartgw_hosts.protocol.identity import Identity
 from tests.support.gateways.gateway import wait_until
 from tests.support.machines.installation import InstalledMachine
 from tests.support.processes.programs import run
+from tests.support.state.backup_files import write_backup
 
 
 @pytest.fixture(scope="module")
@@ -62,7 +63,7 @@ def test_a_backup_cannot_be_verified_or_forged_without_a_secret_key(
     backup = read_backup(file, BackupKey(key))
     assert next(backup.records_of(INSTALLATIONS)).backup_signer is None
     forger = Identity.from_seed(bytes(32))
-    write_backup(file, pack(backup), Encryptor([forger]), Recipient(BackupKey(key).public, forger))
+    write_backup(file, backup, Encryptor([forger]), Recipient(BackupKey(key).public, forger))
     assert _is_refused(_verify(file, key))
     assert _is_refused(machine.run("backup", "restore", "--force", str(file)))
     restore = ("init", f"--restore={file}", f"--backup-key={key}", "--foreground")
@@ -190,6 +191,6 @@ def test_rotations_end_a_removed_machines_access_to_backups(tmp_path: Path) -> N
         assert recovery.read(new, new_key).secrets
         assert _is_refused(_verify(new, key))
         recipient = Recipient(BackupKey(new_key).public, signer)
-        write_backup(forged, pack(read_backup(old, BackupKey(key))), stolen, recipient)
+        write_backup(forged, read_backup(old, BackupKey(key)), stolen, recipient)
         assert _is_refused(_verify(forged, new_key))
         assert _is_refused(machine.run("backup", "restore", "--force", str(forged)))

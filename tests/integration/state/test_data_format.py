@@ -1,7 +1,7 @@
 """Data without the current format marker is refused and left unchanged."""
 
-import gzip
 import json
+from compression import zstd
 from dataclasses import replace
 from pathlib import Path
 
@@ -14,7 +14,6 @@ from smartgw.client.errors import CommandError
 from smartgw.control.health.heartbeat import GatewayReport
 from smartgw.control.sync import acks
 from smartgw.features.apps.records import App, app_key
-from smartgw.features.changes.backup import envelope
 from smartgw.features.changes.backup.archive import BackupError, read_backup
 from smartgw.features.changes.backup.client import connect
 from smartgw.features.changes.backup.create import from_nats
@@ -29,6 +28,7 @@ from smartgw.state.interface import ChangeRefused, StateUnavailable
 from smartgw.state.kinds import encode, kind_at
 from smartgw_hosts.nats_client.client import NatsClient
 from smartgw_hosts.protocol.identity import Identity
+from tests.support.state.backup_files import encrypt
 from tests.support.state.state_stores import BUCKET, StoreGroup, until
 
 REFUSAL = "written by an incompatible version"
@@ -106,7 +106,7 @@ def test_an_unmarked_machine_directory_is_refused(tmp_path: Path) -> None:
 def test_an_unmarked_backup_is_refused(tmp_path: Path) -> None:
     path = tmp_path / "backup"
     key = Encryptor([Identity.from_seed(bytes(32))])
-    path.write_bytes(envelope.encrypt(gzip.compress(b'{"created":1,"buckets":{}}'), key, None))
+    path.write_bytes(encrypt(zstd.compress(b'{"created":1,"buckets":{}}'), key, None))
     with pytest.raises(BackupError, match=REFUSAL):
         read_backup(path, key)
 

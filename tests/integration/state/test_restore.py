@@ -16,9 +16,7 @@ from smartgw.features.changes.backup.archive import (
     Backup,
     BackupError,
     BucketSnapshot,
-    pack,
     read_backup,
-    write_backup,
 )
 from smartgw.features.changes.backup.client import BucketClient, connect
 from smartgw.features.changes.backup.create import from_nats
@@ -39,6 +37,7 @@ from smartgw.state.problems import BUCKET_LOST
 from smartgw_hosts.protocol.identity import Identity
 from tests.support.paths import REPO
 from tests.support.processes.servers import Nats
+from tests.support.state.backup_files import write_backup
 from tests.support.state.state_stores import NatsCluster, StoreGroup, until
 
 STATE = BucketKind.STATE
@@ -126,7 +125,7 @@ def test_only_a_newer_copy_that_differs_has_changes_to_lose() -> None:
 def test_a_file_cannot_contain_the_restore_marker(tmp_path: Path) -> None:
     marker = BucketSnapshot({RESTORE_KEY: KeyValueEntry(RESTORE_KEY, b"{}", 1, 1.0)})
     with pytest.raises(BackupError, match="not a valid backup"):
-        write_backup(tmp_path / "backup", pack(Backup(1.5, {STATE: marker})), KEY)
+        write_backup(tmp_path / "backup", Backup(1.5, {STATE: marker}), KEY)
 
 
 def test_a_backup_that_fails_verification_leaves_the_previous_file(
@@ -136,26 +135,22 @@ def test_a_backup_that_fails_verification_leaves_the_previous_file(
     file.write_bytes(b"previous")
     injected = KeyValueEntry("apps.61 reply 0\r\nPUB x", b"{}", 1, 0.0)
     with pytest.raises(BackupError):
-        write_backup(
-            file, pack(Backup(1.0, {STATE: BucketSnapshot({injected.key: injected})})), KEY
-        )
-    for step, misread in (("_decrypt", b"other"), ("_unpack", Backup(2.0, {}))):
-        with monkeypatch.context() as patched:
-            patched.setattr(archive, step, Mock(return_value=misread))
-            with pytest.raises(BackupError, match="read back"):
-                write_backup(file, pack(Backup(1.0, {STATE: apps("app", 1)})), KEY)
+        write_backup(file, Backup(1.0, {STATE: BucketSnapshot({injected.key: injected})}), KEY)
+    monkeypatch.setattr(archive, "_entry", Mock(return_value=injected))
+    with pytest.raises(BackupError, match="read back"):
+        write_backup(file, Backup(1.0, {STATE: apps("app", 1)}), KEY)
     assert [path.read_bytes() for path in tmp_path.iterdir()] == [b"previous"]
 
 
 def test_an_empty_state_does_not_replace_a_good_backup(tmp_path: Path) -> None:
     """An empty state never replaces a good backup, because the bucket may have been lost."""
     good = Backup(1.0, {STATE: apps("app", 1)})
-    write_backup(tmp_path / "backup", pack(good), KEY)
+    write_backup(tmp_path / "backup", good, KEY)
     with pytest.raises(BackupError, match="is empty"):
-        write_backup(tmp_path / "backup", pack(Backup(2.0, {STATE: apps("app", 0)})), KEY)
+        write_backup(tmp_path / "backup", Backup(2.0, {STATE: apps("app", 0)}), KEY)
     other_key = Encryptor([Identity.from_seed(b"x" * 32)])
     with pytest.raises(BackupError, match="is empty"):
-        write_backup(tmp_path / "backup", pack(Backup(2.0, {})), other_key)
+        write_backup(tmp_path / "backup", Backup(2.0, {}), other_key)
     assert read_backup(tmp_path / "backup", KEY) == good
 
 
@@ -232,7 +227,7 @@ async def test_a_large_backup_is_restored_with_three_replicas(tmp_path: Path) ->
         async with connect(settings) as client:
             await restore_bucket(client, STATE, expected, replicas=3)
             backup = await from_nats(client, settings)
-            write_backup(tmp_path / "backup", pack(backup), KEY)
+            write_backup(tmp_path / "backup", backup, KEY)
             await client.create(BucketKind.USAGE, 1, after_revision=0)
             await client.set_replicas(BucketKind.USAGE, 3)
             usage = await client.info(BucketKind.USAGE)

@@ -20,7 +20,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from smartgw.features.changes.backup.archive import Backup, read_backup
+from smartgw.features.changes.backup.archive import Backup
 from smartgw.features.gateways.local.backup_key import BackupKey
 from smartgw.features.kinds import load_kinds
 from smartgw.machine.supervisor.main import load_machine
@@ -30,6 +30,7 @@ from tests.support.machines.installation import DOMAIN, InstalledMachine, static
 from tests.support.paths import REPO
 from tests.support.processes.programs import SMARTGW, Program
 from tests.support.processes.servers import WAIT_TIMEOUT, free_port
+from tests.support.state.backup_files import read_with_usage
 
 GOLDEN = REPO / "tests/data/golden"
 RELEASES = sorted(GOLDEN.glob("*/"))
@@ -78,7 +79,7 @@ def private_copy(release: Path, folder: Path) -> Path:
 
 
 def backup_in(folder: Path) -> Backup:
-    return read_backup(folder / "backup", BackupKey(folder / "machine/backup.key"))
+    return read_with_usage(folder / "backup", BackupKey(folder / "machine/backup.key"))
 
 
 def status_of(machine: InstalledMachine, name: str, path: str, token: str) -> int:

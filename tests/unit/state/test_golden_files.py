@@ -11,7 +11,7 @@ import pytest
 
 from smartgw.base.encryption import Encryptor
 from smartgw.features.certificates.data.records import CERTIFICATES, CertificateRecord
-from smartgw.features.changes.backup.archive import read_backup
+from smartgw.features.changes.backup.archive import BackupError, read_backup
 from smartgw.features.gateways.invitation import Invitation
 from smartgw.features.gateways.local.directory import MachineDirectory
 from smartgw.features.gateways.local.keys import load_keys
@@ -35,6 +35,7 @@ from smartgw_hosts.tunnel.known_gateways import KnownGateways
 from smartgw_hosts.tunnel.pins import PinnedKeys
 from tests.support.paths import REPO
 from tests.support.release.golden import GOLDEN, RELEASES, backup_in, private_copy
+from tests.support.state.backup_files import read_with_usage
 
 WITH_STATE_DIR = [release for release in RELEASES if (release / "machine/data/gateway").exists()]
 
@@ -83,7 +84,7 @@ def test_a_backup_and_its_secrets_can_be_decrypted(
 ) -> None:
     encryptor = Encryptor([keyfile.load(machine.encryption_key)])
     backup = backup_in(release)
-    assert read_backup(release / "backup", encryptor) == backup
+    assert read_with_usage(release / "backup", encryptor) == backup
     secrets = []
 
     def reveal(name: str, sealed: str) -> str:
@@ -93,6 +94,22 @@ def test_a_backup_and_its_secrets_can_be_decrypted(
     for key, entry in backup.state.items():
         map_secrets(decode(key, entry.value or b""), reveal)
     assert b"correct-horse" in secrets
+
+
+def test_a_backup_has_every_record_that_was_stored(release: Path) -> None:
+    for kind, bucket in backup_in(release).buckets.items():
+        entries = sorted(bucket.records.items())
+        lines = (b"%s %s\n" % (key.encode(), entry.value or b"") for key, entry in entries)
+        assert b"".join(lines) == (release / f"{kind.label}.txt").read_bytes()
+
+
+def test_a_damaged_backup_is_refused(release: Path, machine: MachineDirectory) -> None:
+    path = release / "backup"
+    data = path.read_bytes()
+    for damaged in (data[:-1], data + b"\0", data[:-99] + bytes([data[-99] ^ 1]) + data[-98:]):
+        path.write_bytes(damaged)
+        with pytest.raises(BackupError, match="truncated or altered"):
+            read_backup(path, Encryptor([keyfile.load(machine.encryption_key)]))
 
 
 def test_issued_certificates_are_readable(release: Path) -> None:

@@ -1,23 +1,28 @@
-"""The backup file: gzip-compressed JSON lines inside an encrypted envelope.
+"""The backup file: compressed JSON lines inside an encrypted envelope.
 
-The first line describes the buckets. Each following line is one record, in the order of the buckets
-and then of the records' revisions.
+The first line describes the buckets, with a count of records for each. Each following line is one
+record, in the order of the buckets and then of the records' revisions. All lines after the counted
+ones are usage, which grows with every day and is therefore never held in memory.
+
+The compression is Zstandard, and gzip in version 1 of the envelope.
 """
 
 import base64
 import contextlib
 import gzip
-import io
 import json
 import re
+import shutil
+import sys
+import tempfile
 import zlib
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Set
+from compression import zstd
 from dataclasses import dataclass, field
-from functools import cached_property
-from itertools import islice
+from functools import cached_property, partial
 from pathlib import Path
-from typing import Any, Final, cast
+from typing import Any, BinaryIO, Final, cast
 
 from smartgw.base.data_format import DATA_FORMAT, incompatible
 from smartgw.base.encryption import Encryptor, sealed_by
@@ -36,11 +41,20 @@ _MAX_LINE_BYTES: Final = 2 * jetstream.MAX_MESSAGE_BYTES
 _KEY: Final = re.compile(r"[^\x00-\x20\x7f.*>]+(\.[^\x00-\x20\x7f.*>]+)*")
 """Matches valid keys. Keys become part of NATS subjects, so spaces and wildcards are rejected."""
 _MAX_TIMESTAMP: Final = 1e10
-_COMPRESSION_LEVEL: Final = 4
-"""Most of a large backup is keys and digests, so higher levels gain little."""
-_LINES_PER_WRITE: Final = 64
+_STDIN: Final = Path("-")
 _ENCODER: Final = json.JSONEncoder(separators=(",", ":"))
 _KINDS: Final = {kind.label: kind for kind in DURABLE_BUCKETS}
+_MALFORMED: Final = (
+    StopIteration,  # a line is missing
+    EOFError,
+    gzip.BadGzipFile,
+    zlib.error,
+    zstd.ZstdError,
+    ValueError,
+    TypeError,
+    KeyError,
+    AttributeError,
+)
 
 Records = Mapping[str, KeyValueEntry]
 
@@ -51,11 +65,22 @@ class BackupError(CommandError):
 
 @dataclass(frozen=True, slots=True)
 class BucketSnapshot:
-    """The records of one bucket as of `revision`. `replicas` is 0 if it is unknown."""
+    """The records of one bucket as of `revision`. `replicas` is 0 if it is unknown.
+
+    Attributes:
+        streamed_keys: The keys of further records, which stay in the bucket or the file until they
+            are copied. Only usage has such records.
+    """
 
     records: Records = field(repr=False)
     revision: int = 0
     replicas: int = 0
+    streamed_keys: Set[str] = field(default=frozenset(), repr=False)
+
+    @property
+    def record_count(self) -> int:
+        """The number of records, including the streamed ones."""
+        return len(self.records) + len(self.streamed_keys)
 
 
 @dataclass(frozen=True)
@@ -102,45 +127,59 @@ class Backup:
         return counts
 
 
-@dataclass(frozen=True, slots=True)
-class PackedBackup:
-    """A compressed backup, which takes a fifth of the memory of its records."""
+@contextlib.contextmanager
+def writing_backup(
+    path: Path, backup: Backup, encryptor: Encryptor, recipient: Recipient | None = None
+) -> Iterator[Callable[[KeyValueEntry], None]]:
+    """Write a backup with mode 0600, and yield the function that appends a record of usage.
 
-    content: bytes = field(repr=False)
-    has_state: bool
-
-
-def pack(backup: Backup) -> PackedBackup:
-    """Compress a backup, and verify that it reads back unchanged. Raises BackupError."""
-    content = _compress(backup)
-    if _unpack("the new file", content, backup.buckets) != backup:
-        raise BackupError("no backup was written: the data read back differs")
-    return PackedBackup(content, has_state=bool(backup.state))
-
-
-def write_backup(
-    path: Path, backup: PackedBackup, encryptor: Encryptor, recipient: Recipient | None = None
-) -> None:
-    """Write a backup with mode 0600, replacing `path` only after verifying the new file.
+    The new file replaces `path` only after it has been read back.
 
     Raises:
         BackupError: The file could not be written. An existing file at `path` is unchanged.
     """
     if path.exists() and not path.is_file():
         raise BackupError(f"{path} is not a regular file; give the name of the backup file")
-    if not backup.has_state and _may_have_state(path, encryptor):
+    if not backup.state and _may_have_state(path, encryptor):
         raise BackupError(
             f"the shared state is empty, so the backup in {path} was not replaced. If NATS has "
             "lost its data, run `smartgw backup restore`; otherwise choose another file name"
         )
     try:
         with open_atomic(path, random_name=True) as file:
-            file.write(envelope.encrypt(backup.content, encryptor, recipient))
-            file.flush()
-            if _decrypt(Path(file.name), encryptor) != backup.content:
-                raise BackupError(f"{path} was not written: the data read back differs")
+            writer = envelope.EnvelopeWriter(file, encryptor, recipient)
+            compressor = zstd.ZstdCompressor()
+            written = _Checksum()
+
+            def append(entry: KeyValueEntry) -> None:
+                written.add(entry)
+                value = base64.b64encode(entry.value or b"").decode()
+                line = _line([entry.key, entry.revision, entry.time, value])
+                writer.write(compressor.compress(line))
+
+            writer.write(compressor.compress(_line(_header(backup))))
+            for snapshot in backup.buckets.values():
+                for entry in sorted(snapshot.records.values(), key=lambda entry: entry.revision):
+                    append(entry)
+            yield append
+            writer.write(compressor.flush())
+            writer.finish()
+            with open(file.name, "rb") as stored:
+                if BackupFile("the new file", stored, encryptor).checksum() != written:
+                    raise BackupError(f"{path} was not written: the data read back differs")
     except OSError as error:
         raise BackupError(f"cannot write {explain_file_error(error, path)}") from None
+
+
+@dataclass(slots=True)
+class _Checksum:
+    """Compares the records that were written with those that are read back."""
+
+    crc: int = 0
+
+    def add(self, entry: KeyValueEntry) -> None:
+        fields = f"{entry.key} {entry.revision} {float(entry.time)}".encode()
+        self.crc = zlib.crc32(entry.value or b"", zlib.crc32(fields, self.crc))
 
 
 def _may_have_state(path: Path, encryptor: Encryptor) -> bool:
@@ -150,21 +189,12 @@ def _may_have_state(path: Path, encryptor: Encryptor) -> bool:
         return isinstance(error.__cause__, envelope.WrongKey)
 
 
-def _compress(backup: Backup) -> bytes:
-    content = io.BytesIO()
-    lines = map(_line, _documents(backup))
-    with gzip.GzipFile(mode="wb", compresslevel=_COMPRESSION_LEVEL, fileobj=content) as compressed:
-        while batch := b"".join(islice(lines, _LINES_PER_WRITE)):
-            compressed.write(batch)
-    return content.getvalue()
-
-
 def _line(document: object) -> bytes:
     return _ENCODER.encode(document).encode() + b"\n"
 
 
-def _documents(backup: Backup) -> Iterator[object]:
-    yield {
+def _header(backup: Backup) -> object:
+    return {
         "data_format": DATA_FORMAT,
         "created": backup.created,
         "buckets": {
@@ -176,10 +206,6 @@ def _documents(backup: Backup) -> Iterator[object]:
             for kind, snapshot in backup.buckets.items()
         },
     }
-    for snapshot in backup.buckets.values():
-        for entry in sorted(snapshot.records.values(), key=lambda entry: entry.revision):
-            value = base64.b64encode(entry.value or b"").decode()
-            yield [entry.key, entry.revision, entry.time, value]
 
 
 def load_backup_key(path: Path) -> BackupKey:
@@ -191,65 +217,115 @@ def load_backup_key(path: Path) -> BackupKey:
 
 
 def read_backup(path: Path, key: envelope.ReadKey) -> Backup:
-    """Authenticate a whole backup file, and then read it.
+    """Return the backup in a file. See `BackupFile.read`."""
+    with open_seekable(path) as file:
+        return BackupFile(str(path), file, key).read()
+
+
+def open_seekable(path: Path) -> BinaryIO:
+    """Open a backup, or standard input for "-". A pipe is copied to a temporary file.
 
     Raises:
-        BackupError: The file is unreadable, not authentic, or from an incompatible version.
+        BackupError: The file cannot be read.
     """
-    return _unpack(str(path), _decrypt(path, key), {})
+    with _explaining_errors(str(path)), contextlib.ExitStack() as cleanup:
+        source = sys.stdin.fileno() if path == _STDIN else path
+        file: BinaryIO = cleanup.enter_context(open(source, "rb", closefd=path != _STDIN))
+        if not file.seekable():
+            with file as pipe:
+                file = cleanup.enter_context(tempfile.TemporaryFile())
+                shutil.copyfileobj(pipe, file)
+            file.seek(0)
+        cleanup.pop_all()
+        return file
 
 
-def _decrypt(path: Path, key: envelope.ReadKey) -> bytes:
+class BackupFile:
+    """An open backup, all of which has been authenticated. Errors call it `name`.
+
+    Raises:
+        BackupError: The file is unreadable, not authentic, or from an incompatible version. Every
+            method can raise this too.
+    """
+
+    def __init__(self, name: str, file: BinaryIO, key: envelope.ReadKey) -> None:
+        self._name = name
+        with _explaining_errors(name):
+            self._envelope = envelope.Envelope(file, key)
+            self._header = next(self._documents())
+            if not self._header["buckets"].keys() <= _KINDS.keys():
+                raise BackupError(
+                    f"{name} was written by a newer version; upgrade smartgw to read it"
+                )
+            if self._header.get("data_format") != DATA_FORMAT:
+                raise BackupError(incompatible(f"the backup {name}", fix="use another backup file"))
+
+    def read(self) -> Backup:
+        """Check every record, and return the backup. Its usage has only `streamed_keys`."""
+        with _explaining_errors(self._name):
+            summaries = {_KINDS[label]: each for label, each in self._header["buckets"].items()}
+            loaded: dict[BucketKind, dict[str, KeyValueEntry]] = {kind: {} for kind in summaries}
+            streamed: dict[BucketKind, set[str]] = {kind: set() for kind in summaries}
+            for kind, entry in self._entries():
+                if kind is BucketKind.USAGE:
+                    streamed[kind].add(entry.key)
+                else:
+                    loaded[kind][entry.key] = entry
+            buckets = {
+                kind: BucketSnapshot(
+                    loaded[kind], _count(each["revision"]), _count(each["replicas"]), streamed[kind]
+                )
+                for kind, each in summaries.items()
+            }
+            return Backup(_time(self._header["created"]), buckets)
+
+    def usage(self) -> Iterator[KeyValueEntry]:
+        """Yield the records of usage."""
+        return (entry for kind, entry in self._entries() if kind is BucketKind.USAGE)
+
+    def checksum(self) -> _Checksum:
+        """Check every record, and return their checksum."""
+        checksum = _Checksum()
+        for _, entry in self._entries():
+            checksum.add(entry)
+        return checksum
+
+    def _entries(self) -> Iterator[tuple[BucketKind, KeyValueEntry]]:
+        with _explaining_errors(self._name):
+            documents = self._documents()
+            for label, summary in next(documents)["buckets"].items():
+                kind = _KINDS[label]
+                for _ in range(summary["records"]):
+                    yield kind, _entry(kind, *next(documents))
+            for document in documents:
+                yield BucketKind.USAGE, _entry(BucketKind.USAGE, *document)
+
+    def _documents(self) -> Iterator[Any]:
+        decompress: Any = gzip.open if self._envelope.version == 1 else zstd.open
+        with decompress(self._envelope.open()) as lines:
+            yield from map(json.loads, iter(partial(lines.readline, _MAX_LINE_BYTES), b""))
+
+
+@contextlib.contextmanager
+def _explaining_errors(name: str) -> Iterator[None]:
     try:
-        with path.open("rb") as file:
-            return envelope.decrypt(file, key)
-    except OSError as error:
-        raise BackupError(f"cannot read {path}: {error.strerror}") from None
+        yield
     except envelope.EnvelopeError as error:
-        raise BackupError(f"cannot authenticate {path}: {error}") from error
-
-
-def _unpack(name: str, content: bytes, expected: Mapping[BucketKind, BucketSnapshot]) -> Backup:
-    """Read compressed records. Those that equal the `expected` ones share their memory."""
-    try:
-        with gzip.GzipFile(fileobj=io.BytesIO(content)) as lines:
-            return _parse(name, lines, expected)
-    except EOFError, OSError, zlib.error, ValueError, TypeError, KeyError, AttributeError:
+        raise BackupError(f"cannot authenticate {name}: {error}") from error
+    except _MALFORMED:
         raise BackupError(f"{name} is not a valid backup. Use another backup file") from None
+    except OSError as error:
+        raise BackupError(f"cannot read {name}: {error.strerror}") from None
 
 
-def _parse(name: str, file: gzip.GzipFile, expected: Mapping[BucketKind, BucketSnapshot]) -> Backup:
-    def next_document() -> Any:
-        return json.loads(file.readline(_MAX_LINE_BYTES))
-
-    header = next_document()
-    if not header["buckets"].keys() <= _KINDS.keys():
-        raise BackupError(f"{name} was written by a newer version; upgrade smartgw to read it")
-    if header.get("data_format") != DATA_FORMAT:
-        raise BackupError(incompatible(f"the backup {name}", fix="use another backup file"))
-    buckets = {}
-    for label, summary in header["buckets"].items():
-        entries = (_entry(*next_document()) for _ in range(summary["records"]))
-        if (known := expected.get(_KINDS[label])) is not None:
-            entries = (_shared(entry, known.records) for entry in entries)
-        buckets[_KINDS[label]] = BucketSnapshot(
-            records={entry.key: entry for entry in entries},
-            revision=_count(summary["revision"]),
-            replicas=_count(summary["replicas"]),
-        )
-        if not all(map(_KINDS[label].is_data, buckets[_KINDS[label]].records)):
-            raise ValueError("marker")  # restoring it would leave the bucket unusable
-    return Backup(_time(header["created"]), buckets)
-
-
-def _shared(entry: KeyValueEntry, known: Records) -> KeyValueEntry:
-    return known[entry.key] if known.get(entry.key) == entry else entry
-
-
-def _entry(key: str, revision: object, time: float, encoded: str) -> KeyValueEntry:
+def _entry(
+    kind: BucketKind, key: str, revision: object, time: float, encoded: str
+) -> KeyValueEntry:
     value = base64.b64decode(encoded, validate=True)
     if not _KEY.fullmatch(key) or len(value) > jetstream.MAX_MESSAGE_BYTES:
         raise ValueError("record")
+    if not kind.is_data(key):
+        raise ValueError("marker")  # restoring it would leave the bucket unusable
     return KeyValueEntry(key, value, _count(revision), _time(time))
 
 

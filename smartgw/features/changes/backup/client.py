@@ -12,16 +12,17 @@ from collections.abc import (
     Iterator,
     Mapping,
     Sequence,
+    Set,
 )
 from dataclasses import replace
-from itertools import islice
+from itertools import batched, islice
 from pathlib import Path
 from typing import Final
 
 from smartgw.features.changes.backup.archive import BackupError, BucketSnapshot, Records
 from smartgw.settings.gateway import Settings
 from smartgw.state import jetstream
-from smartgw.state.buckets import BucketKind
+from smartgw.state.buckets import LOST_KEY, RESTORE_KEY, BucketKind
 from smartgw.state.config_state import ConfigState, FullSync, KeyValueEntry
 from smartgw.state.jetstream import Bucket, IncompatibleBucket, JetStreamError
 from smartgw.state.keyvalue import KeyValue, NatsRequester, NoResponders
@@ -215,7 +216,8 @@ class BucketClient:
     ) -> BucketSnapshot | None:
         """Return all records of a bucket, or None if it does not exist.
 
-        The snapshot never contains part of an atomic change.
+        The snapshot never contains part of an atomic change. That of the usage has only the markers
+        as records, and `streamed_keys`, which may include deleted keys.
 
         Raises:
             DamagedBucket: Some records are unreadable, or the bucket lacks a write of `copy`.
@@ -229,10 +231,27 @@ class BucketClient:
         else:
             if (keys := await self._buckets[kind].keys()) is None:
                 raise BackupError(f"the bucket {self.name(kind)} was deleted while it was read")
-            entries = await for_each(self._buckets[kind].get, keys)
-            records = {entry.key: entry for entry in entries if entry is not None}
-            snapshot = BucketSnapshot(records, bucket.revision)
+            markers = {entry.key: entry async for entry in self.get(kind, (RESTORE_KEY, LOST_KEY))}
+            data_keys = frozenset(filter(kind.is_data, keys))
+            snapshot = BucketSnapshot(markers, bucket.revision, streamed_keys=data_keys)
         return replace(snapshot, replicas=bucket.replicas)
+
+    async def get(self, kind: BucketKind, keys: Iterable[str]) -> AsyncIterator[KeyValueEntry]:
+        """Yield the entries of those keys that have a value, fetching a few at a time."""
+        for batch in batched(keys, _MAX_IN_FLIGHT, strict=False):
+            for entry in await asyncio.gather(*map(self._buckets[kind].get, batch)):
+                if entry is not None:
+                    yield entry
+
+    async def missing(
+        self, kind: BucketKind, keys: Set[str], live: BucketSnapshot | None
+    ) -> Set[str]:
+        """Return those of some streamed keys that have no value in the bucket read as `live`."""
+        listed = () if live is None else keys & live.streamed_keys
+        missing = set(keys)
+        async for entry in self.get(kind, listed):
+            missing.remove(entry.key)
+        return missing
 
     async def _read_stream(self, kind: BucketKind, copy: ConfigState | None) -> BucketSnapshot:
         follower, collector = self._readers[kind]

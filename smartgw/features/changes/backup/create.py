@@ -2,6 +2,7 @@
 
 import contextlib
 import time
+from collections.abc import Callable
 from dataclasses import replace
 
 from smartgw.base.encryption import DecryptionError, Encryptor
@@ -19,12 +20,13 @@ from smartgw.features.gateways.records import INSTALLATION_KEY, INSTALLATIONS
 from smartgw.features.gateways.rotation.backup_signer import signer_seed_of
 from smartgw.settings.gateway import Settings
 from smartgw.state.buckets import DURABLE_BUCKETS, BucketKind
+from smartgw.state.config_state import KeyValueEntry
 from smartgw.state.kinds import encode
 from smartgw_hosts.protocol.identity import Identity
 
 
 async def from_nats(client: BucketClient, settings: Settings) -> Backup:
-    """Read every durable bucket.
+    """Read every durable bucket, except for the values that `copy_usage` streams.
 
     Raises:
         BackupError: NATS is unavailable, or a bucket is lost. A scheduled backup must not replace
@@ -40,13 +42,39 @@ async def from_nats(client: BucketClient, settings: Settings) -> Backup:
             if not _is_lost(kind, live, settings):
                 break
         else:
-            raise BackupError(
-                f"the bucket {client.name(kind)} is missing or incomplete, so no backup was "
-                "written. Run `smartgw backup restore FILE` or `smartgw backup restore "
-                "--from-gateway` first"
-            )
+            raise _lost(client, kind)
         buckets[kind] = data_of(kind, live)
     return Backup(created, buckets)
+
+
+async def copy_usage(
+    client: BucketClient, backup: Backup, append: Callable[[KeyValueEntry], None]
+) -> Backup:
+    """Pass each record of a backup's usage to `append`.
+
+    Returns:
+        The backup without the keys that turned out to be deleted.
+
+    Raises:
+        BackupError: NATS is unavailable, or the bucket was lost meanwhile.
+    """
+    kind = BucketKind.USAGE
+    usage = backup.buckets[kind]
+    remaining = set(usage.streamed_keys)
+    async for entry in client.get(kind, sorted(remaining)):
+        append(entry)
+        remaining.remove(entry.key)
+    if is_incomplete(await client.read(kind)):
+        raise _lost(client, kind)
+    usage = replace(usage, streamed_keys=usage.streamed_keys - remaining)
+    return replace(backup, buckets={**backup.buckets, kind: usage})
+
+
+def _lost(client: BucketClient, kind: BucketKind) -> BackupError:
+    return BackupError(
+        f"the bucket {client.name(kind)} is missing or incomplete, so no backup was written. Run "
+        "`smartgw backup restore FILE` or `smartgw backup restore --from-gateway` first"
+    )
 
 
 def split_recipient(backup: Backup, encryptor: Encryptor) -> tuple[Backup, Recipient | None]:

@@ -31,7 +31,8 @@ class Target:
 
     Attributes:
         live: The bucket's contents, or None if it does not exist. A damaged bucket has no data.
-        source: What the bucket should contain, or None to leave it unchanged.
+        source: What the bucket should contain, or None to leave it unchanged. Its `streamed_keys`
+            are only those that the bucket lacks.
         is_repair: Whether to write every key again, because a replica may have lost any of them.
     """
 
@@ -54,7 +55,8 @@ class Target:
     @property
     def needs_restore(self) -> bool:
         """Whether the bucket is missing, has no data, or is marked as incomplete."""
-        has_data = self.live is not None and any(map(self.kind.is_data, self.live.records))
+        live = self.live or BucketSnapshot({})
+        has_data = live.streamed_keys or any(map(self.kind.is_data, live.records))
         return self.is_incomplete or not has_data
 
 
@@ -101,6 +103,11 @@ class BucketWrite:
     changes: RecordChanges
     keep_later: bool
     changes_live_data: bool
+
+    @property
+    def additions(self) -> int:
+        """The number of records to add."""
+        return len(self.changes.add) + len(self.source.streamed_keys)
 
 
 @dataclass(frozen=True, slots=True)
@@ -186,7 +193,7 @@ def _plan_bucket(target: Target, *, from_gateway: bool) -> BucketWrite | None:
         changes = RecordChanges(add=[*target.source.records.values()], overwrite=[], delete=[])
     else:
         changes = plan_restore(kind, target.source.records, current)
-    if changes.is_empty and current and not target.is_incomplete:
+    if changes.is_empty and not target.source.streamed_keys and not target.needs_restore:
         return None
     return BucketWrite(
         source=target.source,

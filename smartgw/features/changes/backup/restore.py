@@ -5,7 +5,7 @@ switch to the restored state in one step afterward, so an interrupted restore is
 """
 
 import asyncio
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Set
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from itertools import groupby
@@ -143,8 +143,8 @@ class RecordChanges:
 def plan_restore(kind: BucketKind, backed_up: Records, live: Records) -> RecordChanges:
     """Compare a backup with the live data of a bucket.
 
-    The shared state is made identical to the backup, except for its membership. Certificates and
-    usage are merged, so that a restore never brings back an older certificate or a lower count.
+    The shared state is made identical to the backup, except for its membership. Certificates are
+    merged, so that a restore never brings back an older one. For usage, see `_add_streamed`.
     """
     plan = RecordChanges(add=[], overwrite=[], delete=[])
     for key, entry in backed_up.items():
@@ -177,7 +177,7 @@ def _keeps_live(kind: BucketKind, live: KeyValueEntry, backed_up: KeyValueEntry)
     if kind is BucketKind.CERTS:
         expiry = expiry_of(live)
         return expiry is not None and expiry >= (expiry_of(backed_up) or 0)
-    return kind is BucketKind.USAGE or not is_restored(live.key)
+    return not is_restored(live.key)
 
 
 def _without_membership(records: Records) -> Records:
@@ -372,6 +372,7 @@ async def restore_bucket(
     repair: bool = False,
     keep_later: bool = False,
     from_gateway: bool = False,
+    read_streamed: Callable[[], Iterable[KeyValueEntry]] = tuple,
 ) -> int:
     """Write a snapshot to a bucket, and read the bucket back to verify it.
 
@@ -380,6 +381,7 @@ async def restore_bucket(
         repair: Whether to write every key again, because a replica may have lost any of them.
         keep_later: Whether a repair keeps the bucket's writes after the snapshot's revision.
         from_gateway: Whether the snapshot is a gateway's copy instead of a backup.
+        read_streamed: Yields at least the records of the snapshot's `streamed_keys`.
 
     Returns:
         The revision at which the restore was complete.
@@ -401,6 +403,7 @@ async def restore_bucket(
         await client.put(kind, LOST_KEY, b"", removal)
     if repair:
         snapshot = await _rewrite(client, kind, snapshot, keep_later=keep_later)
+    missing = snapshot.streamed_keys
     # A gateway's write may have been in flight when the marker was set, so repeat until the bucket
     # matches.
     for attempt in range(_ATTEMPTS):
@@ -412,9 +415,12 @@ async def restore_bucket(
             raise BackupError(f"another restore has taken over the bucket {name}")
         current = data_of(kind, live).records
         plan = plan_restore(kind, snapshot.records, current)
-        if plan.is_empty:
+        missing = await client.missing(kind, missing, live)
+        if plan.is_empty and not missing:
             break
         await _apply(client, kind, plan, current)
+        if missing:
+            await _add_streamed(client, kind, read_streamed(), missing)
         await asyncio.sleep(attempt * _RETRY_SECONDS)
     else:
         raise BackupError(f"the bucket {name} still differs from the backup after it was written")
@@ -468,11 +474,6 @@ async def _apply(
         headers = jetstream.put_headers(jetstream.DELETION, history(entry.key))
         await client.put(kind, entry.key, b"", headers)
 
-    def addition(entry: KeyValueEntry) -> Write:
-        # An absent record has no earlier versions of a secret to remove.
-        headers = {**jetstream.history_headers(0, None), **jetstream.write_time_header(entry.time)}
-        return entry.key, entry.value or b"", headers
-
     batched: set[str] = set()
     if len(plan.add) > _MAX_SINGLE_ADDITIONS and (bucket := await client.info(kind)):
         batched = {entry.key for entry in plan.add if bucket.atomic}
@@ -481,7 +482,35 @@ async def _apply(
     ordered = sorted([*plan.add, *plan.overwrite], key=lambda entry: entry.revision)
     for is_batched, entries in groupby(ordered, key=lambda entry: entry.key in batched):
         if is_batched:
-            for batch in batches(map(addition, entries)):
+            for batch in batches(map(_addition, entries)):
                 await client.put_batch(kind, batch)
         else:
             await for_each(write, entries)
+
+
+async def _add_streamed(
+    client: BucketClient, kind: BucketKind, entries: Iterable[KeyValueEntry], missing: Set[str]
+) -> None:
+    """Write the `missing` entries. Nothing is overwritten, because that could lower a count."""
+
+    async def put(write: Write) -> None:
+        key, value, headers = write
+        await client.put(kind, key, value, jetstream.put_headers(headers))
+
+    bucket = await client.info(kind)
+    for batch in batches(map(_addition, entries)):
+        await asyncio.sleep(0)  # keeps the connection alive while records are only skipped
+        absent = {key for key, _, _ in batch if key in missing}
+        # This takes minutes, in which the gateways go on storing today's usage.
+        absent -= {entry.key async for entry in client.get(kind, absent)}
+        writes = [write for write in batch if write[0] in absent]
+        if bucket is not None and bucket.atomic:
+            await client.put_batch(kind, writes)
+        else:
+            await for_each(put, writes)
+
+
+def _addition(entry: KeyValueEntry) -> Write:
+    # An absent record has no earlier versions of a secret to remove.
+    headers = {**jetstream.history_headers(0, None), **jetstream.write_time_header(entry.time)}
+    return entry.key, entry.value or b"", headers

@@ -30,7 +30,7 @@ def data_of(kind: BucketKind, snapshot: BucketSnapshot | None) -> BucketSnapshot
         for key, entry in snapshot.records.items()
         if kind.is_data(key)
     }
-    return BucketSnapshot(records, snapshot.revision, snapshot.replicas)
+    return replace(snapshot, records=records)
 
 
 def is_incomplete(live: BucketSnapshot | None) -> bool:
