@@ -118,7 +118,11 @@ class Core(Context):
         """Create the services that the constructors of features can use."""
         self.credential_use = CredentialUse(self)
         self.audit = Audit(
-            settings.log.audit, settings.gateway, settings.cluster, on_change=self.changes.record
+            settings.log.audit,
+            settings.gateway,
+            settings.cluster,
+            folder=settings.state.file("audit"),
+            on_change=self.changes.record,
         )
         self.applier = ChangeApplier(self, self._apply, self.audit.event)
         self.applier.rejected_settings = lambda: self.resolver.rejected

@@ -2,6 +2,9 @@
 
 The line is written before the response is sent. A write failure is counted and reported, but does
 not undo the change. The log contains no secrets. The file is recreated after rotation.
+
+Whatever collects a gateway's output rotates it by size, together with its other messages. So lines
+that go there are also kept in `state.dir`, by age.
 """
 
 import asyncio
@@ -14,8 +17,11 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
+from datetime import UTC, datetime
+from pathlib import Path
 from typing import Any, Final
 
+from smartgw.base.os.daily_log import DailyLog
 from smartgw.base.wording import summarize_names
 from smartgw.control.api.operations import ApiRequest
 from smartgw.control.api.responses import rfc3339
@@ -25,6 +31,20 @@ from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 
 MAX_LINE: Final = 64 << 10
 """Maximum length in bytes. A longer line omits `before` and `after`."""
+_KEPT_DAYS: Final = 400
+_MAX_KEPT_BYTES: Final = 512 << 20
+_SIGN_IN_ACTIONS: Final = frozenset(
+    (
+        "app.sign_in",
+        "app.sign_in_failure",
+        "app.deny",
+        "session.create",
+        "session.end",
+        "session.deny",
+    )
+)
+"""Visitors can cause any number of these, so they are kept apart and cannot displace changes."""
+_STREAMS: Final = ("stderr", "stdout")
 _MAX_WAITING: Final = 256
 _TIMEOUT: Final = 2.0
 """Seconds that a request waits for its audit line to be written. If the disk is slower, the request
@@ -38,7 +58,9 @@ _log = logging.getLogger(__name__)
 class Audit:
     """Writes to `sink`: "stderr", "stdout", "off" or a path. `written` and `lost` count lines.
 
-    `on_change` is called for every change, even if the sink is "off".
+    Args:
+        folder: Where to keep the lines by age as well, if the sink is "stderr" or "stdout".
+        on_change: Called for every change, even if the sink is "off".
     """
 
     def __init__(
@@ -47,11 +69,17 @@ class Audit:
         gateway: str,
         cluster: str,
         *,
+        folder: Path | None = None,
         on_change: Callable[[ReportedChange, RecordVersions], None] | None = None,
     ) -> None:
         self.written = 0
         self.lost = 0
         self._sink = sink
+        self._kept = {
+            name: DailyLog(folder / name, days=_KEPT_DAYS, max_bytes=_MAX_KEPT_BYTES)
+            for name in ("changes", "sign-ins")
+            if folder is not None and sink in _STREAMS
+        }
         self._names = {"gateway": gateway, "cluster": cluster}
         self._on_change = on_change
         self._log = RateLimitedLogger(60.0, _log)
@@ -157,7 +185,7 @@ class Audit:
         if self._sink == "off":
             return None
         if self._waiting >= _MAX_WAITING:
-            self._record_result("the write queue is full", len(lines))
+            self._record_result(f"{self._sink}: the write queue is full", len(lines))
             return None
         if not self._running:
             self._running = True
@@ -185,7 +213,7 @@ class Audit:
             self._log(
                 logging.ERROR,
                 "audit",
-                f"cannot write to the audit log {self._sink}, so an entry was lost: {failure}",
+                f"cannot write to the audit log, so an entry was lost: {failure}",
             )
         else:
             self.written += count
@@ -194,14 +222,30 @@ class Audit:
         while (item := self._lines.get()) is not None:
             lines, done = item
             failure = ""
-            try:
-                for line in lines:
-                    _append(self._sink, _line(line))
-            except (OSError, ValueError) as error:
-                failure = getattr(error, "strerror", None) or str(error)
+            for fields in lines:
+                failure = self._write_line(fields) or failure
             # The event loop may have been closed in the meantime.
             with contextlib.suppress(RuntimeError):
                 done(failure)
+
+    def _write_line(self, fields: Mapping[str, Any]) -> str:
+        """Try each destination, and return the last failure, if any."""
+        try:
+            data = _line(fields)
+        except ValueError as error:
+            return str(error)
+        kept = self._kept.get("sign-ins" if fields["action"] in _SIGN_IN_ACTIONS else "changes")
+        failure = ""
+        try:
+            _append(self._sink, data)
+        except (OSError, ValueError) as error:
+            failure = f"{self._sink}: {getattr(error, 'strerror', None) or error}"
+        if kept is not None:
+            try:
+                _append(str(kept.reserve(len(data), datetime.now(UTC).date())), data)
+            except OSError as error:
+                failure = f"{kept.folder}: {error.strerror}"
+        return failure
 
 
 def _line(fields: Mapping[str, Any]) -> bytes:
@@ -213,7 +257,7 @@ def _line(fields: Mapping[str, Any]) -> bytes:
 
 def _append(sink: str, data: bytes) -> None:
     """Append data in a single write, so that lines from several processes never interleave."""
-    if sink in ("stderr", "stdout"):
+    if sink in _STREAMS:
         stream = sys.__stderr__ if sink == "stderr" else sys.__stdout__
         _write_fully(2 if stream is None else stream.fileno(), data)
         return

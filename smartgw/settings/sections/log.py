@@ -25,8 +25,9 @@ class LogConfig(Section):
     audit: NeedsRestart[AuditSink] = Field(
         default="stderr",
         description="Destination of the audit log, with one JSON line for each change through the "
-        'API: "stderr", "stdout", "off", or an absolute path. Each change waits up to two'
-        " seconds for its line to be written. Lines that cannot be written are counted.",
+        'API: "stderr", "stdout", "off", or an absolute path. With "stderr" or "stdout", the lines '
+        "are also kept for 400 days in the folder `audit` in `state.dir`. Each change waits up to "
+        "two seconds for its line to be written. Lines that cannot be written are counted.",
     )
     level: Literal["debug", "info", "warning", "error"] = Field(
         default="info",

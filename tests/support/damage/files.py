@@ -30,6 +30,7 @@ KINDS = {
         "data/gateway/usage/*",
     ),
     "gateway_notes": (
+        "data/gateway/audit/*",
         "data/gateway/changes.*",
         "data/gateway/*.hints",
         "data/gateway/*.json",

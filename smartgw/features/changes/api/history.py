@@ -176,7 +176,7 @@ class ChangesApi(Endpoints, tag="gateway"):
         """Get the changes made by a request.
 
         Returns the values before and after each change, and whether it can be rolled back. The
-        history has only recent changes; the audit log has older ones until it is rotated.
+        history has only recent changes; the audit log has older ones.
         """
         call.require_permission()
         await self._history.load()
