@@ -13,6 +13,7 @@ from smartgw.base.encryption import Encryptor
 from smartgw.features.certificates.data.records import CERTIFICATES, CertificateRecord
 from smartgw.features.changes.backup.archive import BackupError, read_backup
 from smartgw.features.gateways.invitation import Invitation
+from smartgw.features.gateways.local.backup_key import BackupKey
 from smartgw.features.gateways.local.directory import MachineDirectory
 from smartgw.features.gateways.local.keys import load_keys
 from smartgw.features.status.outages.records import Selection
@@ -101,6 +102,14 @@ def test_a_backup_has_every_record_that_was_stored(release: Path) -> None:
         entries = sorted(bucket.records.items())
         lines = (b"%s %s\n" % (key.encode(), entry.value or b"") for key, entry in entries)
         assert b"".join(lines) == (release / f"{kind.label}.txt").read_bytes()
+
+
+def test_a_backup_of_version_2_has_the_same_records(tmp_path: Path) -> None:
+    release = private_copy(GOLDEN / "0.3.0", tmp_path)
+    path, machine = release / "backup-streamed", MachineDirectory(release / "machine")
+    assert json.loads(path.read_bytes().partition(b"\n")[0])["version"] == 2
+    for key in (BackupKey(machine.backup_key), Encryptor([keyfile.load(machine.encryption_key)])):
+        assert read_with_usage(path, key) == backup_in(release)
 
 
 def test_a_damaged_backup_is_refused(release: Path, machine: MachineDirectory) -> None:
