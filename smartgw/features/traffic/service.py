@@ -135,4 +135,4 @@ def _read_lines(path: Path) -> list[bytes]:
 
 def _compress(lines: Sequence[bytes]) -> bytes:
     # The timestamp makes each save rewrite the file, whose age says which deletions it reflects.
-    return gzip.compress(b"\n".join(lines), compresslevel=1, mtime=None)
+    return gzip.compress(b"\n".join(lines), compresslevel=1, mtime=time.time())

@@ -114,9 +114,11 @@ class Envelope:
             if self.version not in (1, _VERSION):
                 raise EnvelopeError("it was written by a newer version. Upgrade smartgw to read it")
             self._start = file.tell()
-            self._file_key, self._signer = _unlock(
+            file_key, signer = _unlock(
                 key, str(fields["for_gateways"]), str(fields["for_backup_key"])
             )
+            self._file_key = file_key
+            self._signer = signer
             self._whole = self._decrypt_version_1() if self.version == 1 else None
         if self._whole is None:
             for _ in self._chunks():
