@@ -215,6 +215,8 @@ class BufferedWriter:
         return len(self._posted) + self._transport.get_write_buffer_size()
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
-        # Under TLS is another writer, whose count of the encrypted bytes replaces this default.
-        default = self._written if name == BYTES_WRITTEN else default
+        if name == BYTES_WRITTEN:
+            # Under TLS is another writer, which counts the encrypted bytes. Ours are more only if
+            # TLS has dropped some, because the connection was closing.
+            return max(self._written, self._transport.get_extra_info(name, 0))
         return self._transport.get_extra_info(name, default)
