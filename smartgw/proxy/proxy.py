@@ -147,6 +147,7 @@ class Proxy(ExchangeHandler):
         self.answer_probe: Callable[[Exchange, bool], bytes | None] | None = None
         self._api_responses = ApiResponses(self)
         self._encoded_bodies = EncodedBodies(self, pools.loop)
+        self._unsent: list[UpstreamStream] = []
         pools.handler = self
         self._apply_settings(settings)
 
@@ -432,6 +433,13 @@ class Proxy(ExchangeHandler):
         # A response that still waits for a plugin or an encoder stops the upload when it ends.
         if exchange.is_answered and not exchange.downstream.skip_upload(exchange):
             self.end_upload(exchange)
+
+    def track_unsent(self, stream: UpstreamStream) -> None:
+        self._unsent = [each for each in (*self._unsent, stream) if each.buffered()]
+
+    def count_unsent(self) -> int:
+        self._unsent = [each for each in self._unsent if each.buffered()]
+        return len(self._unsent)
 
     def upstream_failed(self, exchange: Exchange, reason: Reason, detail: str) -> None:
         """Handle a malformed or incomplete response. Only one that has not begun can be retried."""

@@ -80,6 +80,10 @@ class ResponseHandler(ABC):
         """Handle an upstream that has closed after its response, but before the request's end."""
         return
 
+    def track_unsent(self, stream: UpstreamStream) -> None:
+        """Note a stream that has left its exchange, and may still buffer the request's end."""
+        return
+
     # ---- internal errors ----
 
     def run(self, exchange: Exchange, callback: Callable[..., object], *arguments: object) -> None:
@@ -108,6 +112,10 @@ class ExchangeHandler(ResponseHandler):
     trusted_request_names: HeaderClassifier
     shedding: bool
     upgraded: dict[str, int]
+
+    @abstractmethod
+    def count_unsent(self) -> int:
+        """Return how many streams from `track_unsent` still buffer a part of their request."""
 
     # ---- called by client connections ----
 

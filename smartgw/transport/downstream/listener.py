@@ -388,8 +388,13 @@ class Listener(BaseListener):
 
     @property
     def accepted(self) -> int:
-        """The number of open connections, including those that have not been admitted yet."""
-        return len(self._open) + len(self.postponed) + len(self.prefaces) + len(self.peer_prefaces)
+        """The number of connections that a drain waits for.
+
+        That includes those that have not been admitted yet, and those that have closed while their
+        upload is still on its way to a slow app.
+        """
+        waiting = len(self.postponed) + len(self.prefaces) + len(self.peer_prefaces)
+        return len(self._open) + waiting + self.handler.count_unsent()
 
     def exchanges(self) -> list[Exchange]:
         """Return all requests in progress. This is O(n) in connections."""

@@ -696,6 +696,7 @@ class UpstreamConnection(UpstreamStream, asyncio.Protocol):
     def _close_when_sent(self) -> None:
         self.close()
         abort_if_stalled(self.loop, self.unsent, self.reset)
+        self.handler.track_unsent(self)
 
     def _detach(self) -> None:
         exchange = self.exchange

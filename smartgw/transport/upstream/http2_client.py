@@ -806,6 +806,7 @@ class ClientStream(UpstreamStream):
         self._detach()
         if is_wanted:
             client.cancel_if_stalled(self)
+            client.handler.track_unsent(self)
         elif is_sending:
             client.cancel(self)
 

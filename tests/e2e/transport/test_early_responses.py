@@ -3,6 +3,7 @@
 import contextlib
 import queue
 import random
+import signal
 import socket
 import threading
 from collections.abc import Iterator
@@ -231,6 +232,38 @@ def test_a_connection_outlives_an_app_that_accepts_and_closes(gateway, make_any_
         client.send(BODY, head(host.hostname, "/second", 0))
         assert client.read_response("POST").body == b"/second"
     assert len(host.upstream.requests) == 2
+
+
+def test_a_stopping_gateway_waits_until_the_app_has_the_body(cluster: Cluster, make_host) -> None:
+    """The body exceeds the app's window, but fits in the gateway's buffer."""
+    body, may_read, received = BODY[:100_000], threading.Event(), bytearray()
+
+    def behavior(host: Http2HostConnection, event: h2.events.Event) -> None:
+        if isinstance(event, h2.events.RequestReceived):
+            host.respond(event.stream_id, status="202")
+            assert may_read.wait(WAIT_TIMEOUT)
+        elif isinstance(event, h2.events.DataReceived):
+            received.extend(event.data)
+            host.h2.acknowledge_received_data(event.flow_controlled_length, event.stream_id)
+            with contextlib.suppress(OSError):  # the gateway exits after its last write
+                host.flush()
+
+    gateway = cluster.gateway({"processes": {"shutdown_delay": 0, "drain_timeout": WAIT_TIMEOUT}})
+    try:
+        host = make_host(http2_script(behavior), http2=True)
+        with gateway.downstream() as client:
+            client.send(head(host.hostname, "/", len(body)))
+            assert client.read_response("POST").status == 202
+            gateway.signal(signal.SIGTERM)
+            wait_until(lambda: "no longer accepting" in gateway.log())
+            client.send(body)
+        with pytest.raises(TimeoutError):
+            wait_until(lambda: not gateway.running, timeout=2)
+        may_read.set()
+        wait_until(lambda: received == body)
+    finally:
+        may_read.set()
+        gateway.stop()
 
 
 @pytest.fixture(scope="module")
