@@ -1,6 +1,6 @@
 """Outages are recorded by real gateways, and outlive them.
 
-tests/unit/features/status/test_outages.py has the rules.
+tests/unit/features/status/test_outages.py and test_outage_simulation.py have the rules.
 """
 
 import json
@@ -106,6 +106,7 @@ def test_two_gateways_report_one_outage_to_the_tenant_that_had_it(platform: Plat
     other = platform.cluster.gateway(platform.settings | {"gateway": "gw-other"})
     wait_for_all_reports([platform.gateway, other])
     host = start_shop(platform)
+    wait_until(lambda: json.loads(other.internal("/api/v3/apps/shop")[1])["status"]["live"])
     host.stop()
     wait_until(lambda: [len(row["gateways"]) for row in outages(platform, app="shop")] == [2])
     fail(platform.gateway, host, 1)
