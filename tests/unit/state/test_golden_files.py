@@ -16,6 +16,7 @@ from smartgw.features.gateways.invitation import Invitation
 from smartgw.features.gateways.local.backup_key import BackupKey
 from smartgw.features.gateways.local.directory import MachineDirectory
 from smartgw.features.gateways.local.keys import load_keys
+from smartgw.features.status.outages.derive import derive
 from smartgw.features.status.outages.records import Selection
 from smartgw.features.status.outages.store import OutageStore
 from smartgw.features.traffic.recorder import Recorder
@@ -183,10 +184,11 @@ class TestStateDirectory:
     def test_outages_are_readable(self, folder: Path) -> None:
         with closing(OutageStore(folder / "outages.db")) as store:
             store.open("east/gw-1", time.time())
-            found = store.find(Selection(app_id="shop", since=0, until=2**32)).outages
-        (outage,) = (item for item in found if item.app_id)  # the others are the gateway's
-        assert (outage.app_id, outage.state) == ("shop", "down")
-        assert outage.failed
+            history = store.find(Selection(app_id="shop", since=0, until=2**32))
+        found = derive({"east/gw-1": history}, time.time())
+        (shop,) = (item for item in found if item.outage.app_id)  # the others are the gateway's
+        assert (shop.outage.app_id, shop.outage.state) == ("shop", "down")
+        assert shop.requests.failed
 
     def test_the_traffic_history_is_readable(self, folder: Path) -> None:
         recorder = Recorder("east/gw-1", lambda app_id: "default")

@@ -274,14 +274,14 @@ class OutageStore:
             (*values, selection.until, selection.since),
         ).fetchone()
         # An outage is returned whole, although the selection may cover only a part of it.
-        since = min([selection.since, *(item.start for item in periods)])
-        until = max([selection.until, *(item.end or math.inf for item in periods)])
         margin = math.inf if selection.app_id else _READ_MARGIN_SECONDS
-        read = self._intervals(
-            f'{where} AND start <= ? AND "end" >= ? ORDER BY +start DESC LIMIT {_MAX_READ}',
-            (*values, until + margin, since - margin),
-        )
-        intervals = _for_answer(periods, read, since, until)
+        since, until = _extent(periods, selection.since, selection.until)
+        query = f'{where} AND start <= ? AND "end" >= ? ORDER BY +start DESC LIMIT {_MAX_READ}'
+        read = self._intervals(query, (*values, until + margin, since - margin))
+        if len(read) == _MAX_READ and read[0].start > selection.until:
+            # What came later must not crowd out the period itself.
+            read = self._intervals(query, (*values, selection.until, since - margin))
+        intervals = _for_answer(periods, read, selection.since, selection.until)
         complete_since = read[-1].start if len(read) == _MAX_READ else 0.0
         if len(intervals) > MAX_INTERVALS_PER_ANSWER:
             intervals.sort(key=lambda item: item.end, reverse=True)
@@ -408,13 +408,20 @@ def _for_answer(
     exact: list[Interval] = []
     summed: list[Interval] = []
     for own_periods, own in apps.values():
-        sums = _within(condense(own_periods, own), since, until)
+        start, end = _extent(own_periods, since, until)
+        sums = _within(condense(own_periods, own), start, end)
         outages = [item for item in sums if item.verdict == "outage"]
-        start = min([since, *(item.start for item in outages)])
-        end = max([until, *(item.end for item in outages)])
-        exact += _within(own, start, end)
+        exact += _within(own, *_extent(outages, start, end))
         summed += sums if outages else ()
     return exact if len(exact) <= MAX_INTERVALS_PER_ANSWER else summed
+
+
+def _extent(
+    records: Sequence[Outage | Interval], since: float, until: float
+) -> tuple[float, float]:
+    """Widen a period until it includes some records."""
+    ends = (math.inf if item.end is None else item.end for item in records)
+    return min([since, *(item.start for item in records)]), max([until, *ends])
 
 
 def _within(intervals: Iterable[Interval], since: float, until: float) -> list[Interval]:

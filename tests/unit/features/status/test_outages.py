@@ -418,6 +418,19 @@ def test_a_full_answer_fits_in_a_message_and_says_what_it_covers(store: OutageSt
     assert [item.requests.failed for item in found.outages] == [50] * MAX_PER_ANSWER
 
 
+def test_later_failures_do_not_crowd_out_an_earlier_period(
+    store: OutageStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("smartgw.features.status.outages.store._MAX_READ", 10)
+    put(store, outage(1, None, "off", reason="app_suspended"))
+    put_intervals(store, [errors(2_000 * n, 2_000 * n + 9, 9) for n in range(30)])
+    found = read(store, until=3_000)
+    assert ([item.outage.start for item in found.outages], found.is_truncated) == (
+        [2_000, 1, 0],
+        False,
+    )
+
+
 def test_counts_include_only_the_apps_and_times_of_the_caller(store: OutageStore) -> None:
     put_intervals(store, [errors(1, 2, 1), errors(600, 601, 2), errors(600, 601, 4, app_id="blog")])
     own = {"tenants": ("acme",), "tenures": {"acme": (500, 1e9)}}
