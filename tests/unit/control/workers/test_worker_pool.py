@@ -9,11 +9,20 @@ import pytest
 from smartgw.control.workers.data_plane import WorkerPool
 from smartgw.control.workers.slot import Feed
 from smartgw.proxy.worker import topics
-from smartgw.proxy.worker.channel import Ack, CallRequest, Message, Publication, Signal
+from smartgw.proxy.worker.channel import (
+    Ack,
+    CallRequest,
+    FrameDecoder,
+    Message,
+    Publication,
+    Signal,
+    encode,
+)
 from smartgw.proxy.worker.data_plane import ProcessConfig
 from smartgw.proxy.worker.drain import DrainStep
 from smartgw.proxy.worker.topics import KeyedTopic, Rpc, Stage, Topic
 from smartgw.settings.gateway import Settings
+from smartgw_hosts.tasks import JobErrors
 from tests.support.processes.servers import WAIT_TIMEOUT
 
 SETTINGS = {
@@ -72,6 +81,15 @@ async def test_all_workers_must_be_ready_at_once() -> None:
     assert not waiting.done()
     first.set()
     await asyncio.wait_for(waiting, WAIT_TIMEOUT)
+
+
+async def test_a_failing_job_of_a_worker_is_a_problem_of_the_gateway() -> None:
+    worker_pool = pool()
+    jobs = (JobErrors("Redis connection", count=3, kind="KeyError"),)
+    report = worker_pool.slots[1].report._replace(failing_jobs=jobs)
+    worker_pool.slots[1]._receive(*FrameDecoder().feed(encode(report)))
+    facts = [each.facts for each in worker_pool.findings() if each.type.id == "job_failing"]
+    assert facts == [{"job": "Redis connection", "kind": "KeyError"}]
 
 
 async def test_worker_accepts_only_after_syncing_hosts() -> None:
