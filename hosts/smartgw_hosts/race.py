@@ -102,7 +102,7 @@ async def race[A, C](
                 if len(errors) == len(addresses):
                     raise errors[addresses[0]]
                 if len(tasks) < len(addresses):
-                    tasks.append(asyncio.create_task(keep_trying(addresses[len(tasks)])))
+                    tasks.append(asyncio.create_task(keep_trying(addresses[len(tasks)])))  # noqa: TID251 - the result is read below
                 changed.clear()
                 # Polling while a gateway is silent would cost more than the handshake.
                 all_started = len(tasks) == len(addresses)

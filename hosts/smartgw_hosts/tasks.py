@@ -119,12 +119,18 @@ class Tasks:
     def once(self, work: Coroutine[object, None, object], *, name: str) -> asyncio.Task[None]:
         """Run work that must not be repeated, or that its caller repeats when it is due."""
 
+        unstarted = [work]
+
         async def job() -> None:
             with self.guard(name):
-                await work
+                await unstarted.pop()
+
+        def close_if_unstarted(_: object) -> None:
+            if unstarted:  # canceled before it began, which Python would warn about
+                work.close()
 
         task = self._start(job(), name)
-        task.add_done_callback(lambda _: work.close())  # it may be canceled before it begins
+        task.add_done_callback(close_if_unstarted)
         return task
 
     @contextlib.contextmanager
@@ -141,7 +147,7 @@ class Tasks:
 
     async def stop(self) -> None:
         """Cancel all jobs and wait for them to end. New ones can be started afterward."""
-        if self._group is not None and self._keeper is not None:
+        if self._group is not None and self._keeper is not None and not self._keeper.done():
             self._group.cancel()
             await asyncio.wait([self._keeper])
         self.errors.clear()
@@ -238,25 +244,6 @@ async def cancel_and_wait(*tasks: asyncio.Task[object] | None) -> None:
     for task in running:
         task.cancel()
     await asyncio.gather(*running, return_exceptions=True)
-
-
-class BackgroundService:
-    """A base class for services that keep at most one background task, in `_task`."""
-
-    _task: asyncio.Task[None] | None = None
-
-    async def stop(self) -> None:
-        """Cancel the background task, if there is one, and wait for it to finish."""
-        await cancel_and_wait(self._task)
-
-
-def spawn(
-    tasks: set[asyncio.Task[None]], work: Coroutine[object, None, None], name: str | None = None
-) -> None:
-    """Start a task and keep it in `tasks` until it ends, because the event loop does not."""
-    task = asyncio.create_task(work, name=name)
-    tasks.add(task)
-    task.add_done_callback(tasks.discard)
 
 
 async def wait_at_most(event: asyncio.Event, seconds: float | None) -> None:

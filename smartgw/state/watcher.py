@@ -633,7 +633,7 @@ class BucketFollower:
     async def _run_while_healthy[T](self, operation: Coroutine[Any, Any, T]) -> T:
         """Run `operation`, raising an error if the watch is interrupted before it finishes."""
         assert self._interrupted is not None
-        task = asyncio.create_task(operation)
+        task = asyncio.create_task(operation)  # noqa: TID251 - the result is read below
         try:
             while not task.done():
                 checked_at = time.monotonic()

@@ -143,7 +143,7 @@ class DockerSource:
             if self._last_error is not None:
                 _log.info("the container engine at %s is available", self._url)
                 self._last_error = None
-            reader = asyncio.create_task(self._read_events(events))
+            reader = asyncio.create_task(self._read_events(events))  # noqa: TID251 - the result is read below
             reader.add_done_callback(lambda _: self._wake.set())
             try:
                 resync_at = time.monotonic() + self._resync_interval
@@ -205,7 +205,7 @@ class DockerSource:
                         "cannot inspect container %.12s: %s", container_id, self._explain(error)
                     )
 
-        workers = [asyncio.create_task(work()) for _ in pending[:_CONCURRENT_REQUESTS]]
+        workers = [asyncio.create_task(work()) for _ in pending[:_CONCURRENT_REQUESTS]]  # noqa: TID251 - the result is read below
         try:
             await asyncio.gather(*workers)
         finally:

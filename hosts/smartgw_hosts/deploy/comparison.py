@@ -41,7 +41,7 @@ async def compare(
 
     reads = [await read(HOME)]
     links = await _links_of(new, host, reads[0].new, timeout) if follows_links else []
-    tasks = [asyncio.create_task(read(link), name="sidecar-comparison") for link in links]
+    tasks = [asyncio.create_task(read(link), name="sidecar-comparison") for link in links]  # noqa: TID251 - the result is read below
     try:
         async for task in asyncio.as_completed(tasks):
             reads.append(task.result())

@@ -321,7 +321,7 @@ class NatsClient:
             while waiting or dials:
                 if waiting:
                     address = waiting.pop(0)
-                    dials[asyncio.create_task(self._dial_hostname(address))] = address
+                    dials[asyncio.create_task(self._dial_hostname(address))] = address  # noqa: TID251 - the result is read below
                 done, _ = await asyncio.wait(
                     dials,
                     timeout=self._dial_timeout / 2 if waiting else None,

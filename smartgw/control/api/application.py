@@ -318,7 +318,7 @@ def _with_openapi(
     @cache
     def generation() -> asyncio.Future[bytes]:
         # Generating all schemas takes long enough to stall traffic, so use a thread.
-        return asyncio.ensure_future(BackgroundExecutor().run(generate))
+        return asyncio.ensure_future(BackgroundExecutor().run(generate))  # noqa: TID251 - requests await it
 
     async def describe(call: ApiRequest) -> web.StreamResponse:
         headers = {"Content-Type": "application/json", "Cache-Control": "max-age=60"}

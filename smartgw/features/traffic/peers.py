@@ -45,7 +45,7 @@ class SharedResults:
         if task is None:
             if len(self._tasks) >= MAX_CACHED and not always:
                 return await compute()
-            task = asyncio.create_task(self._compute(key, compute), name="traffic query")
+            task = asyncio.create_task(self._compute(key, compute), name="traffic query")  # noqa: TID251 - the result is read below
             self._tasks[key] = task
         # A caller that disconnects must not cancel the work for the others.
         return cast("T", await asyncio.shield(task))

@@ -205,7 +205,7 @@ class AddressFollower:
         if self._nat_check is None and time.monotonic() > self._next_nat_check:
             self._next_nat_check = time.monotonic() + _NAT_CHECK_SECONDS
             check = asyncio.to_thread(nat.changed_public_address, membership, self.in_use)
-            self._nat_check = asyncio.create_task(check, name="NAT check")
+            self._nat_check = asyncio.create_task(check, name="NAT check")  # noqa: TID251 - the next round reads the result
         elif self._nat_check is not None and self._nat_check.done():
             finished = self._nat_check
             self._nat_check = None

@@ -63,7 +63,7 @@ class _BackgroundStep(ABC):
         if self._task is None and time.monotonic() >= self._due:
             sharing = TokenSharing.load(machine.directory)
             if sharing is not None:
-                self._task = asyncio.create_task(self._sync(machine, sharing))
+                self._task = asyncio.create_task(self._sync(machine, sharing))  # noqa: TID251 - the next round reads the result
             else:
                 self._error = None
         if self._error is not None:

@@ -6,7 +6,6 @@ host.
 
 import asyncio
 import contextlib
-import logging
 import time
 from collections.abc import Callable, Mapping
 from typing import Final
@@ -21,8 +20,6 @@ PEER_CHECK_INTERVAL: Final = 2.0
 IDLE_CHECK_INTERVAL: Final = 8.0
 """The interval for a reachable cluster that keeps reporting. Each check is a TLS handshake."""
 MAX_CONCURRENT_CHECKS: Final = 16
-
-_log = logging.getLogger(__name__)
 
 
 class PeerReachability:
@@ -65,10 +62,7 @@ class PeerReachability:
                 due -= {name for name in self.reachable if self._is_reporting(name)}
             else:
                 all_checked_at = now
-            try:
-                await asyncio.gather(*map(self._check, due))
-            except Exception:  # an internal error must not stop the checks
-                _log.exception("Failed to check whether the other clusters are reachable")
+            await asyncio.gather(*map(self._check, due))
 
     async def _check(self, cluster_id: str) -> None:
         pool = self._peer_pools.get(cluster_id)

@@ -71,7 +71,7 @@ class OrderLease:
             try:
                 # Shield the write from cancellation, because the next write needs the resulting
                 # revision.
-                writing = asyncio.ensure_future(self._write(record))
+                writing = asyncio.ensure_future(self._write(record))  # noqa: TID251 - the result is read below
                 writing.add_done_callback(lambda done: done.cancelled() or done.exception())
                 return await asyncio.shield(writing)
             except StateUnavailable:

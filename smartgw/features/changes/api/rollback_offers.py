@@ -66,7 +66,7 @@ class RollbackOffers:
                 if offer := await self._offer(call, generation, max_records):
                     offers[generation] = offer
 
-        tasks = [asyncio.create_task(work()) for _ in range(_CONCURRENT_CHECKS)]
+        tasks = [asyncio.create_task(work()) for _ in range(_CONCURRENT_CHECKS)]  # noqa: TID251 - the result is read below
         try:
             done, _ = await asyncio.wait(tasks, timeout=seconds)
         finally:

@@ -66,7 +66,7 @@ class NatsStep:
             self._follower = _MembershipFollower(machine)
         self._follower.server.machine = machine
         # A round can take many seconds, during which the other steps must keep running.
-        self._round = self._round or asyncio.create_task(self._follower.advance(), name="nats step")
+        self._round = self._round or asyncio.create_task(self._follower.advance(), name="nats step")  # noqa: TID251 - the next round reads the result
         done, _ = await asyncio.wait({self._round}, timeout=_ROUND_WAIT_SECONDS)
         if done:
             self._round = None

@@ -150,7 +150,7 @@ class PrimaryFollower:
         self._machines = machines
         if (previous := self._probing) is None or previous.done():
             # Started first, so that the gateway has a server even if the port is taken.
-            self._probing = asyncio.create_task(self._follow(), name="valkey election")
+            self._probing = asyncio.create_task(self._follow(), name="valkey election")  # noqa: TID251 - the next round reads the result
             if previous is not None:
                 previous.result()  # raises the error that ended it
         await self._links.update(machines)
