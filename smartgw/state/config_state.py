@@ -186,6 +186,9 @@ class _ChecksumCache:
         return checksums
 
 
+type _Preview = tuple[list[tuple[str, Record | None]], tuple[ConfigState, StateDiff]]
+
+
 @dataclass(frozen=True, slots=True, eq=False)
 class ConfigState:
     """The shared state at one revision.
@@ -220,6 +223,7 @@ class ConfigState:
     indexes: Mapping[object, PersistentMap[str, Any]] = field(default_factory=dict, kw_only=True)
     lookups: LookupTables = field(default_factory=LookupTables, kw_only=True, repr=False)
     checksum_cache: _ChecksumCache = field(default_factory=_ChecksumCache, kw_only=True, repr=False)
+    _last_preview: list[_Preview] = field(default_factory=list, init=False, repr=False)
 
     @property
     def generation(self) -> int:
@@ -228,12 +232,19 @@ class ConfigState:
 
     def with_change(self, change: StateChange) -> tuple[ConfigState, StateDiff]:
         """Return the state with a change applied, and the diff. The generation is unchanged."""
+        # Most checks of a change ask for this, one after the other.
+        items = [*change.items()]
+        for previewed, result in self._last_preview:
+            if previewed == items:
+                return result
         draft, revision = Draft(self), self.revision + 1
-        for key, record in change.items():
+        for key, record in items:
             draft.set_entry(
                 key, None if record is None else provisional_entry(key, record, revision)
             )
-        return draft.build(self.revision, self.bucket)
+        result = draft.build(self.revision, self.bucket)
+        self._last_preview[:] = [(items, result)]
+        return result
 
     def record(self, key: str) -> Record | None:
         """Return the readable record under a key, or None."""

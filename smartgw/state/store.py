@@ -9,8 +9,8 @@ import asyncio
 import heapq
 import time
 from collections import deque
-from collections.abc import Callable, Iterator
-from contextlib import AsyncExitStack
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
@@ -53,6 +53,7 @@ from smartgw.state.problems import (
     NATS_DEGRADED,
 )
 from smartgw.state.quorum import TOO_FEW_SERVERS, LostQuorum
+from smartgw.state.review import ends_credential
 from smartgw.state.tenant_queue import TenantQueue
 from smartgw.state.view import OnChange, StateCache
 from smartgw.state.watcher import BucketFollower, WatchInterrupted, bucket_lost
@@ -154,8 +155,9 @@ class JetStreamStore:
         self._writer = BucketWriter(nats, self.requests, bucket, self._follower, self._view)
         self._restored_at: float | None = None
         self._claim_lock = asyncio.Lock()
-        self._key_locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        self._key_locks: WeakValueDictionary[tuple[str, bool], asyncio.Lock] = WeakValueDictionary()
         self._tenants = TenantQueue()
+        self._revoking_tenants = TenantQueue()
         self._write_error = ""
         self._has_probe_failed = self._is_storage_suspect = False
         self._dropped_batches: deque[float] = deque(maxlen=_REPORTED_DROPS)
@@ -392,12 +394,11 @@ class JetStreamStore:
         await self.sync()
 
     async def write(self, record: Record, expect: int | None = None, *, intent: Intent) -> Stored:
-        key = key_of(record)
-        request = _Request(_single(key, record, expect), intent, key, is_optimistic=True)
+        request = replace(self._single(key_of(record), record, expect, intent), is_optimistic=True)
         return (await self._change(request)).entry_of(record, self.state, time.time())
 
     async def delete(self, key: str, expect: int | None = None, *, intent: Intent) -> Stored | None:
-        committed = await self._change(_Request(_single(key, None, expect), intent, key))
+        committed = await self._change(self._single(key, None, expect, intent))
         return committed.before.stored(key)
 
     async def commit(self, plan: ChangePlan, intent: Intent, *, dry_run: bool = False) -> Committed:
@@ -415,6 +416,22 @@ class JetStreamStore:
     async def past_write(self, revision: int, key: str | None = None) -> PastWrite | None:
         return await self._writer.past_write(revision, key)
 
+    def _single(
+        self, key: str, record: Record | None, expect: int | None, intent: Intent
+    ) -> _Request:
+        """Return the request to write or delete one record."""
+
+        def plan(state: ConfigState) -> StateChange:
+            existing = state.records.get(key)
+            revision = 0 if existing is None else existing.revision
+            if expect not in (None, revision) and not is_newer(existing):  # `decide` reports that
+                raise Conflict(revision)
+            return {key: record}
+
+        if ends_credential(self.state.record(key), record):
+            intent = replace(intent, revokes=True)
+        return _Request(plan, intent, key)
+
     async def _change(self, request: _Request) -> Committed:
         try:
             return await self._in_turn(request)
@@ -427,14 +444,10 @@ class JetStreamStore:
     async def _in_turn(self, request: _Request) -> Committed:
         """Store a change when its turn has come, and report any failure of NATS as unavailable."""
         progress = WriteProgress()
-        # Serialize writes to a key, because concurrent writers would keep forcing each other to
-        # retry.
-        key_lock = self._key_locks.setdefault(request.key, asyncio.Lock())
         try:
             async with asyncio.timeout(CHANGE_TIMEOUT):
                 await self._wait_for_bucket()
-                async with self._tenants.admit(request.intent.permissions.tenants), key_lock:
-                    await self._writer.wait_for_pause()
+                async with self._turn(request):
                     committed = await self._across_restart(request, progress)
         except Conflict, NameTaken:
             self._counters["conflicts"] += 1
@@ -467,6 +480,18 @@ class JetStreamStore:
         self._is_storage_suspect = False
         return committed
 
+    @asynccontextmanager
+    async def _turn(self, request: _Request) -> AsyncIterator[None]:
+        """Wait for the changes that go first. Revocations wait only for each other."""
+        intent = request.intent
+        tenants = self._revoking_tenants if intent.revokes else self._tenants
+        # Concurrent writes to a key would keep forcing each other to retry, and so would commits.
+        lock = self._key_locks.setdefault((request.key, intent.revokes), asyncio.Lock())
+        async with tenants.admit(intent.permissions.tenants), lock:
+            if not intent.revokes:
+                await self._writer.wait_for_pause()
+            yield
+
     async def _across_restart(self, request: _Request, progress: WriteProgress) -> Committed:
         """Store a change, and repeat it if a restart of NATS interrupts it before it is sent."""
         try:
@@ -479,7 +504,8 @@ class JetStreamStore:
 
     async def _store(self, request: _Request, progress: WriteProgress) -> Committed:
         """Decide on a change and send it, until no concurrent write gets in between."""
-        must_sync, has_claim_lock = not request.is_optimistic, False
+        must_sync, may_wait = not request.is_optimistic, not request.intent.revokes
+        needs_claim_lock = bool(request.key) and may_wait
         conflicts = own_pause = 0
         async with AsyncExitStack() as locks:
             while True:
@@ -497,10 +523,10 @@ class JetStreamStore:
                     return Committed(state.generation, state, decision.change)
                 if await self._store_ahead(state, request, decision):
                     continue
-                if request.key and decision.is_exclusive and not has_claim_lock:
+                if decision.is_exclusive and needs_claim_lock:
                     # Of concurrent writes that need an unchanged bucket, only one would succeed.
                     await locks.enter_async_context(self._claim_lock)
-                    has_claim_lock = True
+                    needs_claim_lock = False
                     if self._view.current() is not state:
                         continue
                 try:
@@ -512,7 +538,8 @@ class JetStreamStore:
                 conflicts += 1
                 if conflicts % _CONFLICTS_BEFORE_PAUSE == 0 and len(decision.change) > 1:
                     own_pause = await self._writer.request_pause()
-                await self._writer.wait_for_pause(own_pause)
+                if may_wait:
+                    await self._writer.wait_for_pause(own_pause)
 
     async def _latest(self, *, must_sync: bool) -> tuple[ConfigState, int]:
         """Return the state with all received writes, and the bucket's revision at that state."""
@@ -605,16 +632,3 @@ class JetStreamStore:
             raise StateUnavailable(self.fault)
         if self._view.replaced:
             raise StateUnavailable("the bucket is being reloaded")
-
-
-def _single(key: str, record: Record | None, expect: int | None) -> ChangePlan:
-    """Return the plan that writes or deletes one record. See `StateStore.write` for `expect`."""
-
-    def plan(state: ConfigState) -> StateChange:
-        existing = state.records.get(key)
-        revision = 0 if existing is None else existing.revision
-        if expect not in (None, revision) and not is_newer(existing):  # `decide` reports that
-            raise Conflict(revision)
-        return {key: record}
-
-    return plan

@@ -1,6 +1,7 @@
 """Stores revocations, however many credentials they end, and says where they do not apply yet."""
 
 from collections.abc import Collection, Mapping
+from dataclasses import replace
 from itertools import islice
 from typing import Final
 
@@ -29,7 +30,7 @@ async def commit_in_batches(store: StateStore, plan: ChangePlan, intent: Intent)
         return dict(islice(change.items(), BATCH_SIZE))
 
     while has_more:
-        commits.append(await store.commit(next_batch, intent))
+        commits.append(await store.commit(next_batch, replace(intent, revokes=True)))
     return commits
 
 

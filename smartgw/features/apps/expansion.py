@@ -4,13 +4,22 @@ Workers receive only the result, so a policy costs a request no more than its pl
 """
 
 import json
-from collections.abc import Callable
-from typing import Any
+from collections.abc import Callable, Mapping
+from typing import Any, Final
 
+from smartgw.features.apps.parsed import DocumentCache
 from smartgw.features.apps.records import injects_secrets
-from smartgw.features.apps.references import MALFORMED, may_name_policies, plugin_owners
+from smartgw.features.apps.references import (
+    MALFORMED,
+    may_name_policies,
+    plugin_owners,
+    policy_names,
+)
 from smartgw.routing.rules.plugin_entry import POLICY
 from smartgw.routing.rules.reader import MAX_BYTES, MAX_PLUGINS
+
+_EXPANDED: Final = DocumentCache[bytes](1 << 20)
+"""The apps that share a policy mostly expand to the same document."""
 
 
 class UnusablePolicy(Exception):
@@ -44,11 +53,23 @@ def expand(
     """
     if document == b"" or (app_policy is None and not may_name_policies(document)):
         return document
-    size = len(document or b"")
+    document = document or b"{}"
+    names = sorted(map(str, filter(None, {app_policy, *policy_names(document)})))
+    contents = {name: content_of(name) for name in names}
+    inputs = (
+        document,
+        (app_policy or "").encode(),
+        *(each or b"" for each in contents.values()),
+    )
+    return _EXPANDED.get(inputs, lambda: _expand(document, app_policy, contents), len)
+
+
+def _expand(document: bytes, app_policy: str | None, contents: Mapping[str, bytes | None]) -> bytes:
+    size = len(document)
 
     def plugins_of(name: str) -> list[Any]:
         nonlocal size
-        if (content := content_of(name)) is None:
+        if (content := contents.get(name)) is None:
             raise MissingPolicy(name)
         size += len(content)
         if size > MAX_BYTES:
@@ -61,7 +82,7 @@ def expand(
         return plugins
 
     try:
-        rules = json.loads(document or b"{}")
+        rules = json.loads(document)
         shared = [] if app_policy is None else plugins_of(app_policy)
         rules.setdefault("plugins", [])
         for name in _policies_of_paths(rules, app_policy):

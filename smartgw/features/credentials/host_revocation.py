@@ -1,6 +1,7 @@
 """The API operation that revokes a host, however it came to be trusted."""
 
 import os
+from dataclasses import replace
 
 from pydantic import Field
 
@@ -101,7 +102,7 @@ class HostRevocationApi(Endpoints, tag="enrollments"):
                 raise unknown_host(host_id)
             return change
 
-        await store.commit(plan, call.intent)
+        await store.commit(plan, replace(call.intent, revokes=True))
         subject = {"host_id": host_id}
         for token in tokens[:1]:
             subject["token_id"] = token.token_id

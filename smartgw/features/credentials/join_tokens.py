@@ -4,6 +4,7 @@ import secrets
 import time
 from collections import Counter
 from collections.abc import Iterable
+from dataclasses import replace
 from operator import attrgetter
 from typing import Annotated, Any, Final, Literal
 
@@ -384,7 +385,8 @@ class JoinTokensApi(Endpoints, tag="enrollments"):
         """
         call.require_permission()
         committed = await store_of(self._context).commit(
-            lambda state: {token_key(_find(call, state).token_id): None}, call.intent
+            lambda state: {token_key(_find(call, state).token_id): None},
+            replace(call.intent, revokes=True),
         )
         token = _find(call, committed.before)
         await self._audit(call, "join_token.delete", token, before=_token_json(token), after=None)
@@ -412,7 +414,8 @@ class JoinTokensApi(Endpoints, tag="enrollments"):
                 raise unknown("host", host_id[:64])
             return {token_key(token.token_id): token.revoke(key)}
 
-        token = _find(call, (await store_of(self._context).commit(plan, call.intent)).before)
+        intent = replace(call.intent, revokes=True)
+        token = _find(call, (await store_of(self._context).commit(plan, intent)).before)
         await self._audit(call, "host.revoke", token, before={"host_id": host_id}, after=None)
         return Reply(None, 204)
 

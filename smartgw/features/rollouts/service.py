@@ -77,7 +77,7 @@ from smartgw.state.interface import (
     StateStore,
     StateUnavailable,
 )
-from smartgw.state.kinds import describe_key, key_of
+from smartgw.state.kinds import describe_key, key_of, kind_at
 from smartgw.state.lease import LeaderLease
 from smartgw.state.store import JetStreamStore
 from smartgw.telemetry.metrics import Family, by_label
@@ -269,6 +269,23 @@ async def reauthorize(durable: StateStore, rollout_id: str) -> None:
     await advance(durable, rollout_id, check, BY_GATEWAY)
 
 
+def _may_lose_permission(
+    rollout: Rollout, pinned: Pinned, before: ConfigState, after: ConfigState
+) -> bool:
+    """Return whether the records that changed between two states concern a running rollout.
+
+    Those of other tenants do not, unless it sends requests to their apps. If they use up the
+    gateways' memory, that shows when the rollout is checked for its next wave.
+    """
+    tenants = {*(rollout.tenants or ()), *(rollout.permissions.tenants or ())}
+    for key in after.records.changed_keys(before.records):
+        owners = {name for state in (before, after) for name in state.tenants_of(state.record(key))}
+        is_shared_setting = not owners and kind_at(key).versioned
+        if is_shared_setting or owners & tenants or apps_of_keys((key,)) & pinned.required_apps:
+            return True
+    return False
+
+
 async def finish(durable: StateStore, rollout: Rollout, pinned: Pinned, gateway: str) -> bool:
     """Store what remains of a rollout that has ended, and unpin its records.
 
@@ -433,6 +450,8 @@ _STALLED_SECONDS: Final = 3.0
 _RETRY_SECONDS: Final = (0.5, 30.0)
 """The first and the longest delay before the leader repeats a step that has failed."""
 _MAX_ATTEMPTS: Final = 5
+_NEVER: Final = ConfigState()
+"""Stands for the state of the last check if there was none. Every record differs from it."""
 _log = logging.getLogger(__name__)
 
 
@@ -466,7 +485,7 @@ class Rollouts:
         self.lease: LeaderLease | None = None
         self._participant = Participant(self._name, gateway.applier, plane, traffic)
         self._rollouts: dict[str, Rollout] = {}
-        self._authorized_at: dict[str, int] = {}
+        self._authorized_at: dict[str, ConfigState] = {}
         self._failures: dict[tuple[str, RolloutState], _Failures] = {}
         self._changed = asyncio.Event()
         self._active = asyncio.Event()
@@ -603,21 +622,22 @@ class Rollouts:
         # Only one is reauthorized at a time, because a large change is expensive to check.
         # Suspensions do not wait for this, because the data path applies them to both variants.
         self._authorized_at = checked = {
-            rollout.id: self._authorized_at.get(rollout.id, 0)
+            rollout.id: self._authorized_at.get(rollout.id, _NEVER)
             for _, rollout, _ in due
             if rollout.progress.wave and not rollout.progress.state.is_terminal
         }
-        oldest = min(checked, key=checked.__getitem__, default=None)
+        oldest = min(checked, key=lambda name: checked[name].generation, default=None)
         # Finishing can take long, so the rollouts that serve traffic come first.
         for key, rollout, pinned in sorted(due, key=lambda item: item[0][1].is_terminal):
             try:
                 if rollout.progress.state.is_terminal:
                     await self._finish(store, rollout, pinned)
                 else:
-                    generation = store.state.generation
-                    if rollout.id == oldest and checked[oldest] != generation:
-                        await reauthorize(store, oldest)
-                        checked[oldest] = generation
+                    if rollout.id == oldest:
+                        state = store.state
+                        if _may_lose_permission(rollout, pinned, checked[oldest], state):
+                            await reauthorize(store, oldest)
+                        checked[oldest] = state
                     await advance(store, rollout.id, self._feed_events, BY_GATEWAY)
             except Exception as error:
                 if isinstance(error, StateUnavailable):

@@ -3,6 +3,8 @@
 Lowering a limit affects only later writes and never removes existing records.
 """
 
+from collections import Counter
+
 from smartgw.base.secrets import MAX_REVEALED_BYTES, Secret, find_secret_references, secret_key
 from smartgw.control.tenants.quotas import Quota
 from smartgw.control.tenants.records import TENANTS, Tenant, tenant_key
@@ -107,7 +109,8 @@ class Entitlements:
         reservations = Reservations(self._ledger, self._pending, desired, change)
         for tenant in limited:
             name, enforced = tenant.tenant, enforced_quotas(tenant, intent)
-            growth = self._ledger.growth(desired, name, deltas[name], reservations.of(name))
+            delta = deltas.get(name, Counter())
+            growth = self._ledger.growth(desired, name, delta, reservations.of(name))
             for quota, before, after in growth:
                 if quota in enforced and after > tenant.limit(quota):
                     raise QuotaExceeded(tenant, quota, usage=before, needed=after)

@@ -6,10 +6,9 @@ cost is subtracted from the tenant's account and its new cost is added.
 
 import json
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from hashlib import blake2b
 from typing import Any, Final, NamedTuple
 
 from smartgw.base.creator import OPERATOR
@@ -19,6 +18,7 @@ from smartgw.control.tenants.records import Tenant
 from smartgw.features.apps.domain_keys import DOMAINS
 from smartgw.features.apps.expansion import UnusablePolicy
 from smartgw.features.apps.facts import with_facts
+from smartgw.features.apps.parsed import DocumentCache
 from smartgw.features.apps.queries import (
     apps_with_policies,
     expand_policies,
@@ -43,8 +43,7 @@ from smartgw.state.lookups import BY_APP
 
 _FLAT_BYTES: Final = 1_000
 """Fixed size charged for a domain claim or remote gateway, since gateways update these records."""
-_MAX_SUMMARIES: Final = 1_024
-_MAX_CACHED_ITEMS: Final = 64
+_ITEM_MEMORY: Final = 100
 _DONE: Final = object()
 NO_TENANT: Final = ""
 """The account for the memory of the records that count toward no quota."""
@@ -84,6 +83,15 @@ class _RulesMemory(NamedTuple):
 
 _Item = Quota | _Window | _SecretSize | _Reference | _RulesMemory
 Account = Counter[_Item]
+type Deltas = Mapping[str, Account]
+"""The effect of a change on each account that it touches. Amounts may be negative."""
+
+
+class _RulesCost(NamedTuple):
+    """What a rules document costs any app that uses it, and its references to each secret."""
+
+    account: Account
+    references: Counter[str]
 
 
 class Growth(NamedTuple):
@@ -125,6 +133,12 @@ class _View:
         """Return the accounts that are charged for a record."""
         return () if record is None else self.owners(record) or (NO_TENANT,)
 
+    def app_charged_for_rules(self, record: Record) -> str | None:
+        """Return the app whose `document` counts toward a record: its rules, or else the app."""
+        if isinstance(record, App) and record.policy is not None:
+            return record.app_id if self.record(rules_key(record.app_id)) is None else None
+        return record.app_id if isinstance(record, RulesHead) else None
+
     def document(self, app_id: str) -> bytes:
         """Return an app's rules as workers load them, so that each use of a policy counts."""
         head, app = self.record(rules_key(app_id)), self.record(app_key(app_id))
@@ -161,7 +175,8 @@ class Ledger:
         self._desired = ConfigState()
         self._unfinished: Iterator[None] = iter(())
         self._accounts: defaultdict[str, Account] = defaultdict(Counter)
-        self._summaries: dict[bytes, Account] = {}
+        self._rules_costs = DocumentCache[_RulesCost](1 << 19)
+        self._counted: tuple[ConfigState, StateChange, Deltas] = (self._desired, {}, {})
         self.memory: dict[str, int] = {}
         self.total_memory = 0
 
@@ -193,12 +208,28 @@ class Ledger:
         usage[Quota.MEMORY_BYTES] = _memory(account).total
         return usage
 
-    def deltas(self, desired: ConfigState, change: StateChange) -> defaultdict[str, Account]:
-        """Return the effect of a change on each account. Amounts may be negative."""
-        deltas: defaultdict[str, Account] = defaultdict(Counter)
-        for _ in self.add_deltas(desired, change, deltas):
+    def count(self, desired: ConfigState, change: StateChange) -> Iterator[None]:
+        """Work out `deltas` in small steps. The result is kept for all checks of the change."""
+        if self._counted[0] is not desired or self._counted[1] != change:
+            deltas: defaultdict[str, Account] = defaultdict(Counter)
+            for tenant, cost in self.differences(desired, change):
+                deltas[tenant].update(cost)
+                yield
+            self._counted = desired, dict(change), dict(deltas)
+
+    def deltas(self, desired: ConfigState, change: StateChange) -> Deltas:
+        """Return the effect of a change on the accounts."""
+        for _ in self.count(desired, change):
             pass
-        return deltas
+        return self._counted[2]
+
+    def differences(
+        self, desired: ConfigState, change: StateChange
+    ) -> Iterator[tuple[str, Account]]:
+        """Yield the amounts that a change adds to accounts, for one record at a time."""
+        old, new = _View(desired, {}), _View(desired, change)
+        for key in self._affected(old, new, change):
+            yield from self._differences_at(old, new, key)
 
     def growth(
         self, desired: ConfigState, tenant: str, delta: Account, reserved: Account
@@ -230,23 +261,10 @@ class Ledger:
         increases.append(Growth(Quota.LIMIT_WINDOWS, _windows(before), _windows(after)))
         return [item for item in increases if item.after > item.before]
 
-    def add_deltas(
-        self, desired: ConfigState, change: StateChange, deltas: defaultdict[str, Account]
-    ) -> Iterator[None]:
-        """Add up the effect of a change on each account, one record in each step."""
-        old = _View(desired, {})
-        new = _View(desired, change)
-        for key in self._affected(old, new, change):
-            for view, apply in ((old, Counter.subtract), (new, Counter.update)):
-                record = view.record(key)
-                for tenant in view.accounts(record):
-                    apply(deltas[tenant], self._cost(view, record))
-            yield
-
     def memory_with(
         self, desired: ConfigState, tenant: str, delta: Account
     ) -> tuple[Memory, Memory]:
-        """Return an account's memory without and with the result of `add_deltas`."""
+        """Return an account's memory use before and after a change, given its entry in `deltas`."""
         self._update(desired)
         account = self._account_of(tenant)
         return _memory(account), _memory(account + delta)
@@ -264,13 +282,12 @@ class Ledger:
         changed = desired.records.changed_keys(self._desired.records)
         touched: set[str] = set()
         for key in self._affected(old, new, changed):
-            for view, sign in ((old, -1), (new, 1)):
-                record = view.record(key)
+            for record in (old.record(key), new.record(key)):
                 if isinstance(record, Tenant):
                     touched.add(record.tenant)  # it may have been suspended or resumed
-                for tenant in view.accounts(record):
-                    self._apply_cost(tenant, self._cost(view, record), sign)
-                    touched.add(tenant)
+            for tenant, cost in self._differences_at(old, new, key):
+                self._apply_cost(tenant, cost)
+                touched.add(tenant)
             yield
         for tenant in touched:
             size = _memory(self._account_of(tenant)).in_use(is_tenant_suspended(desired, tenant))
@@ -279,11 +296,13 @@ class Ledger:
                 self.memory[tenant] = size
             yield
         self._desired = desired
+        if self._counted[0] is not desired:
+            self._counted = desired, {}, {}  # so that the earlier state can be freed
 
-    def _apply_cost(self, tenant: str, cost: Account, sign: int) -> None:
+    def _apply_cost(self, tenant: str, cost: Account) -> None:
         account = self._accounts[tenant]
         for item, amount in cost.items():
-            account[item] += sign * amount
+            account[item] += amount
             if not account[item]:
                 del account[item]
         if not account:
@@ -301,13 +320,28 @@ class Ledger:
                     seen.add(key)
                     yield key
 
-    def _cost(self, view: _View, record: Record | None) -> Account:
-        """Return a record's cost. Suspending an app and revoking or rotating a key are free."""
+    def _differences_at(self, old: _View, new: _View, key: str) -> Iterator[tuple[str, Account]]:
+        """Yield the old cost of a key, negated, and its new cost, with their accounts."""
+        before, after = old.record(key), new.record(key)
+        # An app whose policy changes is affected, but its own record costs the same.
+        is_same = before is after and old.accounts(before) == new.accounts(after)
+        for view, record, apply in ((old, before, Counter.subtract), (new, after, Counter.update)):
+            if record is None:
+                continue
+            cost: Account = Counter()
+            if not is_same:
+                apply(cost, self._cost(record))
+            if (app_id := view.app_charged_for_rules(record)) is not None:
+                apply(cost, self._cost_of_rules(app_id, view.document(app_id)))
+            yield from ((tenant, cost) for tenant in view.accounts(record))
+
+    def _cost(self, record: Record) -> Account:
+        """Return a record's cost without rules. Suspending, revoking and rotating are free."""
         cost: Account = Counter()
         if isinstance(record, RulesHead):
-            return self._cached_rules_cost(record.app_id, view.document(record.app_id))
+            return cost
         cost[Quota.MEMORY_BYTES] = _RECORD_MEMORY
-        if record is not None and (quota := kind_for(record).quota) is not None:
+        if (quota := kind_for(record).quota) is not None:
             cost[Quota(quota)] = 1
             cost[Quota.STORED_BYTES] = _FLAT_BYTES
         match record:
@@ -318,8 +352,6 @@ class Ledger:
                 cost[Quota.MEMORY_BYTES] += (
                     _APP_MEMORY + _APP_MEMORY_FACTOR * cost[Quota.STORED_BYTES]
                 )
-                if record.policy is not None and view.record(rules_key(record.app_id)) is None:
-                    cost += self._cached_rules_cost(record.app_id, view.document(record.app_id))
             case Policy():
                 cost[Quota.STORED_BYTES] = len(record.content)
                 cost[Quota.MEMORY_BYTES] += len(record.content)
@@ -335,17 +367,14 @@ class Ledger:
                 cost[Quota.MEMORY_BYTES] += zone_memory(record)
         return cost
 
-    def _cached_rules_cost(self, app_id: str, document: bytes) -> Account:
-        """Return the cost of a rules document, cached so that it is parsed only once."""
-        digest = blake2b(b"%b\0%b" % (app_id.encode(), document), digest_size=16).digest()
-        cost = self._summaries.get(digest)
-        if cost is None:
-            cost = _rules_cost(app_id, document)
-            if len(cost) <= _MAX_CACHED_ITEMS:
-                if len(self._summaries) >= _MAX_SUMMARIES:
-                    del self._summaries[next(iter(self._summaries))]
-                self._summaries[digest] = cost
-        return cost
+    def _cost_of_rules(self, app_id: str, document: bytes) -> Mapping[_Item, int]:
+        """Return the cost of an app's rules. All apps with the same document share the work."""
+        account, references = self._rules_costs.get(
+            [document],
+            lambda: _RulesCost(_rules_cost(document), Counter(find_secret_references(document))),
+            lambda cost: _ITEM_MEMORY * (len(cost.account) + len(cost.references)),
+        )
+        return {**account, **{_Reference(app_id, name): n for name, n in references.items()}}
 
 
 class Reservations:
@@ -369,7 +398,9 @@ class Reservations:
         for rollout_id, staged in self._pending(self._desired, tenant):
             if rollout_id not in self._deltas:  # one rollout can concern a thousand tenants
                 rest = {key: staged[key] for key in staged if not self._is_replaced(key)}
-                self._deltas[rollout_id] = self._ledger.deltas(self._desired, rest)
+                deltas = self._deltas[rollout_id] = defaultdict(Counter)
+                for name, cost in self._ledger.differences(self._desired, rest):
+                    deltas[name].update(cost)
             reserved += +self._deltas[rollout_id][tenant]
         return reserved
 
@@ -401,8 +432,8 @@ def _dependents(old: _View, new: _View, key: str) -> Iterator[str]:
             yield from (app_key(app_id), rules_key(app_id))
 
 
-def _rules_cost(app_id: str, document: bytes) -> Account:
-    cost: Account = Counter(_Reference(app_id, name) for name in find_secret_references(document))
+def _rules_cost(document: bytes) -> Account:
+    cost: Account = Counter()
     cost[Quota.STORED_BYTES] = len(document)
     cost[Quota.RULES_BYTES] = len(document)
     cost[_RulesMemory()] = rules_memory(document) - len(document)

@@ -6,7 +6,7 @@ each restart. The decisions use estimates, which neither traffic nor a leak can 
 
 import heapq
 import shlex
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from typing import Final, NamedTuple
 
@@ -64,9 +64,9 @@ class MemoryBudget:
     def _checking(self, state: ConfigState, change: StateChange, intent: Intent) -> Iterator[None]:
         if not any(_can_grow(state.record(key), record, intent) for key, record in change.items()):
             return
-        deltas: defaultdict[str, Account] = defaultdict(Counter)
         yield from self._ledger.catch_up(state)
-        yield from self._ledger.add_deltas(state, change, deltas)
+        yield from self._ledger.count(state, change)
+        deltas = dict(self._ledger.deltas(state, change))
         for record in change.values():
             if isinstance(record, Tenant):
                 deltas.setdefault(record.tenant, Counter())

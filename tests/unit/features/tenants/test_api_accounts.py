@@ -21,6 +21,7 @@ from smartgw.features.remote.api import BundlesApi
 from smartgw.proxy.auth.api_keys import ApiKey
 from smartgw.proxy.auth.jwt import Caller, Role
 from smartgw.state.config_state import ConfigState
+from smartgw.state.interface import BY_GATEWAY
 from smartgw.state.kinds import Record, key_of
 from tests.support.api.fakes import FakeGateway, make_fake_api
 from tests.support.api.tokens import remote_gateway
@@ -102,6 +103,6 @@ async def test_key_writes_scan_again_only_while_old_keys_remain(
     store = store_with(*(ApiKey(f"{n:012}", "0" * 64, ("*",), revoked=1.0) for n in range(expired)))
     api = keys.KeysApi(Mock(store=store))
     for _ in range(5):
-        await api._purge_revoked()
+        await api._purge_revoked(BY_GATEWAY)
     assert scan.await_count == scans
     assert store.delete.await_count == min(expired, 20) * scans
