@@ -13,6 +13,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import replace
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 from smartgw.base.permissions import UNRESTRICTED
@@ -86,7 +87,7 @@ from smartgw.telemetry.readiness import Phase
 from smartgw.telemetry.traffic_counts import TrafficCounts, VariantKey
 from smartgw_hosts.backoff import backoff_delay
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
-from smartgw_hosts.tasks import cancel_and_wait, wait_at_most
+from smartgw_hosts.tasks import Tasks, wait_at_most
 
 _BASELINE_SECONDS: Final = 600.0
 _AUTOMATIC_AUTHOR: Final = "gateway"
@@ -491,7 +492,8 @@ class Rollouts:
         self._active = asyncio.Event()
         self._apply_lock = asyncio.Lock()
         self._warn = RateLimitedLogger(60.0, _log)
-        self._tasks = [asyncio.create_task(self._run_participant(), name="rollouts")]
+        self._tasks = Tasks()
+        self._tasks.supervise(self._run_participant, name="rollouts")
         gateway.heartbeat.on_report.append(self._on_report)
         gateway.monitor.on_traffic.append(self._participant.count)
         gateway.heartbeat.reporters.append(self._report_fields)
@@ -500,11 +502,11 @@ class Rollouts:
             self.lease = LeaderLease(
                 store.requests, state.bucket, state.replicas, self._name, key="rollouts"
             )
-            self._tasks.append(asyncio.create_task(self._lead(store, self.lease), name="leader"))
+            self._tasks.supervise(partial(self._lead, store, self.lease), name="rollout leader")
 
     async def stop(self) -> None:
         """Stop the service. Another gateway becomes the leader when the lease expires."""
-        await cancel_and_wait(*self._tasks)
+        await self._tasks.stop()
 
     def apply(self, desired: ConfigState, difference: StateDiff) -> None:
         """Handle a change to the applied state."""
@@ -579,10 +581,9 @@ class Rollouts:
             await wait_at_most(self._changed, report_seconds(max(sizes)) if sizes else None)
             if self._participant.needs_recheck(self._gateway.applier.active_state):
                 self._changed.set()
-            try:
+            # If this gateway stopped reporting, the wave would fail.
+            with self._tasks.guard("rollouts"):
                 await self.wait_applied()
-            except Exception:  # if this gateway stopped reporting, the wave would fail
-                _log.exception("failed to apply a rollout")
             # After a handover, the new process reports for this gateway.
             if not self._gateway.drain.final:
                 self._gateway.heartbeat.report_now()
@@ -598,14 +599,13 @@ class Rollouts:
             if not is_connected or time.monotonic() > slept_at + _STALLED_SECONDS:
                 self.tracker.interrupt(time.monotonic())
                 continue
-            try:
-                if not self._gateway.drain.final and await lease.claim():
-                    await self._advance_rollouts(store)
-            except (StateUnavailable, ChangeRefused) as error:
-                self.tracker.interrupt(time.monotonic())
-                self._warn(logging.WARNING, "leader", f"rollouts are stalled: {error}")
-            except Exception as error:  # an internal error must not stop canary monitoring
-                self._warn(logging.ERROR, "error", f"the rollout leader failed: {error!r}")
+            with self._tasks.guard("rollout leader"):  # canaries cannot wait for a backoff
+                try:
+                    if not self._gateway.drain.final and await lease.claim():
+                        await self._advance_rollouts(store)
+                except (StateUnavailable, ChangeRefused) as error:
+                    self.tracker.interrupt(time.monotonic())
+                    self._warn(logging.WARNING, "leader", f"rollouts are stalled: {error}")
 
     async def _advance_rollouts(self, store: JetStreamStore) -> None:
         """Take one step for each rollout. One that fails waits, and holds up no other."""
