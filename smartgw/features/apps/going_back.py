@@ -20,7 +20,11 @@ from smartgw.features.apps.deleted import get_marker
 from smartgw.features.apps.expansion import UnusablePolicy
 from smartgw.features.apps.exposure import AccessLevel, direct_access
 from smartgw.features.apps.facts import with_narrower_facts
-from smartgw.features.apps.guard_changes import guard_changes
+from smartgw.features.apps.guard_changes import (
+    AutomaticNames,
+    guard_changes,
+    reopens_automatic_name,
+)
 from smartgw.features.apps.holders import LABELED_POLICY
 from smartgw.features.apps.parsed import parse_rules, readable_rules
 from smartgw.features.apps.policy_history import history_key
@@ -215,6 +219,9 @@ def _combined_rules(
         raise Unmergeable from None
     newest = effective_rules(back.newest, app_id)
     if len(rules or b"") > MAX_BYTES or _opens_spelling(newest, combined):
+        raise Unmergeable
+    names = AutomaticNames.of(back.newest, new)
+    if reopens_automatic_name(readable_rules(newest), readable_rules(combined), names):
         raise Unmergeable
     return result, rules
 

@@ -20,14 +20,19 @@ from smartgw.features.apps.exposure import DEFAULT_ROUTE
 from smartgw.features.apps.guards import Guard, plugin_guards, route_guards
 from smartgw.features.apps.overlap import Example, Overlap, is_single_path, overlap_of
 from smartgw.features.apps.parsed import DocumentCache, parse_rules
+from smartgw.features.apps.queries import app_names
+from smartgw.features.apps.records import App
 from smartgw.features.apps.route_analysis import covers
 from smartgw.routing.rules.document import Route, Rules
 from smartgw.routing.rules.index import MatchRow, hostname_keys
 from smartgw.routing.rules.paths import folded, regex_input
 from smartgw.routing.rules.plugin_entry import NOBODY
+from smartgw.routing.rules.protection import Page, PageClosed, Protection
 from smartgw.routing.rules.table import FoundRoute, RouteMiss, RouteTable
+from smartgw.state.config_state import ConfigState
 from smartgw.state.effects import name_some
 from smartgw.state.review import MAX_WARNINGS
+from smartgw.state.settings import stored_base_domains
 
 MAX_WORK: Final = 400_000
 """The work limit for one comparison. A unit takes one or two microseconds."""
@@ -35,6 +40,7 @@ _OVERLAP_COST: Final = 10
 _LOOKUP_COST: Final = 100
 _MAX_EXAMPLES: Final = 48
 """The number of example requests that are tried for one pair of rows and one method."""
+_MAX_NAMED_EXAMPLES: Final = 6
 _MAX_LOSSES: Final = MAX_WARNINGS + 1
 """One more than the API shows, so that it says that there are more."""
 
@@ -46,10 +52,39 @@ class GuardChange(NamedTuple):
     needs_force: bool
 
 
+class AutomaticNames(NamedTuple):
+    """Recognizes an app's names under the base domains.
+
+    Attributes:
+        bases: The base domains, or none if only the gateways' own files have them.
+    """
+
+    label: bytes = b""
+    bases: tuple[bytes, ...] = ()
+
+    @classmethod
+    def of(cls, state: ConfigState, app: App | None) -> AutomaticNames:
+        """Return the names of an app. None stands for the platform."""
+        label = None if app is None else app_names(state, app)[0]
+        bases = tuple(str(base).encode() for base in stored_base_domains(state))
+        return cls((label or "").encode(), bases)
+
+    def may_match(self, row: MatchRow) -> bool:
+        """Return whether a row may get requests for one of these names."""
+        name = row.host or row.sni
+        label, _, parent = name.partition(b".")
+        if not label:  # any hostname, or a wildcard
+            return not self.bases or any((b"." + base).endswith(name) for base in self.bases)
+        return parent in self.bases if self.bases else label == self.label
+
+
+_UNKNOWN_NAMES: Final = AutomaticNames()
 _RESULTS: Final = DocumentCache[tuple[GuardChange, ...]](1 << 18)
 
 
-def guard_changes(subject: str, old: bytes | None, new: bytes | None) -> tuple[GuardChange, ...]:
+def guard_changes(
+    subject: str, old: bytes | None, new: bytes | None, names: AutomaticNames = _UNKNOWN_NAMES
+) -> tuple[GuardChange, ...]:
     """Compare two rules documents whose policies are expanded, or two policies.
 
     Args:
@@ -64,18 +99,35 @@ def guard_changes(subject: str, old: bytes | None, new: bytes | None) -> tuple[G
             message = f"{subject} had unreadable rules, which may have had guards"
             return (GuardChange(message, needs_force=True),)
         # Unreadable rules reject all requests.
-        return () if new_rules is None else tuple(compare_rules(subject, old_rules, new_rules))
+        if new_rules is None:
+            return ()
+        return tuple(compare_rules(subject, old_rules, new_rules, names))
 
-    return _RESULTS.get([subject.encode(), old, new or b"{}"], compare, _size_of)
+    key = [subject.encode(), old, new or b"{}", names.label, *names.bases]
+    return _RESULTS.get(key, compare, _size_of)
 
 
 def _size_of(changes: tuple[GuardChange, ...]) -> int:
     return sum(128 + len(change.message) for change in changes)
 
 
-def compare_rules(subject: str, old: Rules, new: Rules) -> list[GuardChange]:
+def compare_rules(
+    subject: str, old: Rules, new: Rules, names: AutomaticNames = _UNKNOWN_NAMES
+) -> list[GuardChange]:
     """Return the guards that some request loses, followed by those that admit more callers."""
-    return _Comparison(subject, old, new).run()
+    return _Comparison(subject, old, new).run(names)
+
+
+def reopens_automatic_name(old: Rules, new: Rules, names: AutomaticNames) -> bool:
+    """Return whether the guard of a hostname stops covering a page at the app's automatic names."""
+    if not any(match.hosts or match.sni for route in old.routes for match in route.matches):
+        return False
+    comparison = _Comparison("", old, new)
+    try:
+        comparison.check_automatic_names(names)
+    except _Finished:
+        return True
+    return bool(comparison.proven)
 
 
 class _Fate(Enum):
@@ -159,21 +211,22 @@ class _Comparison:
         regexes = len(self._old.table.index.by_regex) + len(self._new.table.index.by_regex)
         self._lookup_cost = _LOOKUP_COST + 2 * regexes
         self._fates: dict[tuple[str, str], dict[Guard, _Fate]] = {}
-        self._proven: dict[tuple[str, str], str] = {}
+        self.proven: dict[tuple[str, str], str] = {}
         self._uncertain: dict[tuple[str, str], str] = {}
         self._widened: dict[str, set[str]] = {}
         self._unsettled = self._unsettled_shared_guards()
 
-    def run(self) -> list[GuardChange]:
+    def run(self, names: AutomaticNames) -> list[GuardChange]:
         try:
             for old_row, new_row in self._pairs():
                 self._compare_rows(old_row, new_row)
             self._check_other_spellings()
             self._check_other_cases()
+            self.check_automatic_names(names)
         except _Finished:
             pass
-        losses = list((self._uncertain | self._proven).values())
-        if self._work > MAX_WORK and not self._proven:
+        losses = list((self._uncertain | self.proven).values())
+        if self._work > MAX_WORK and not self.proven:
             losses = [
                 f"{self._subject} may lose a guard; too many of its routes change to check them "
                 "all, so change fewer at once if you are unsure"
@@ -243,7 +296,7 @@ class _Comparison:
         return {
             guard: fate
             for guard, fate in self._changed_guards(old, new).items()
-            if fate is not _Fate.WIDENED and (guard.route, guard.name) not in self._proven
+            if fate is not _Fate.WIDENED and (guard.route, guard.name) not in self.proven
         }
 
     # ---- comparing two rows ----
@@ -337,6 +390,55 @@ class _Comparison:
                 if isinstance(guarded := lowercase.route_in(self._old.table), FoundRoute):
                     self._try_spelling(guarded.route, example)
 
+    def check_automatic_names(self, names: AutomaticNames) -> None:
+        """Find pages at the app's automatic names that the guard of a hostname stops covering."""
+        if not any(row.host or row.sni for row in self._old.rows.values()):
+            return
+        before, after = Protection(self._old.table), Protection(self._new.table)
+        rows = {key: row for key, row in self._new.rows.items() if names.may_match(row)}
+        changed = [row for key, row in rows.items() if self._is_changed(key)]
+        still_named = {_without_hostname(row).match for row in after.named_rows}
+        for named in {row.match: row for row in map(_without_hostname, before.named_rows)}.values():
+            for row in changed if named.match in still_named else rows.values():
+                overlap = self._overlap(named, row)
+                for part in () if overlap is None else overlap.by_method():
+                    for example in islice(part.examples(), _MAX_NAMED_EXAMPLES):
+                        self._spend(self._lookup_cost)
+                        found = example.route_in(self._new.table)
+                        if isinstance(found, FoundRoute) and found.route is row.route:
+                            self._try_automatic_name(example, found, before, after)
+                            break
+
+    def _is_changed(self, key: tuple[int, bytes, bytes]) -> bool:
+        """Return whether a row of the new rules is new, or has other guards than before."""
+        old, new = self._old.rows.get(key), self._new.rows[key]
+        return old is None or self._old.own[old.route.name] != self._new.own[new.route.name]
+
+    def _try_automatic_name(
+        self, example: Example, found: FoundRoute, before: Protection, after: Protection
+    ) -> None:
+        self._spend(2 * self._lookup_cost)
+        target = example.path + example.query
+        page = Page(example.method, example.hostname, target, example.lines, example.client)
+        servers = after.servers_behind(found.route)
+        try:
+            covered = list(before.routes_on_other_hostnames(page, servers))
+            covering = list(after.routes_on_other_hostnames(page, servers))
+        except PageClosed:
+            return
+        guards = self._new.guards(found.route)
+        guards += [guard for each in covering for guard in self._new.own[each.route.name]]
+        example = replace(example, details=(*example.details, "under the base domain"))
+        for route in (each.route for each in covered):
+            losses: dict[Guard, _Fate] = {}
+            for guard in self._old.own[route.name]:
+                fate = _fate(guard, self._old.guards(route), guards)
+                if fate is _Fate.WIDENED:
+                    self._widened.setdefault(guard.name, set()).add(guard.route)
+                elif fate is not _Fate.KEPT and (guard.route, guard.name) not in self.proven:
+                    losses[guard] = fate
+            self._report_loss(losses, found.route, example)
+
     def _plainest_example(self, row: MatchRow) -> Example | None:
         overlap = self._overlap(row, row)
         return None if overlap is None else next(overlap.examples(), None)
@@ -371,8 +473,8 @@ class _Comparison:
             result = f"this affects {example}"
         for guard, fate in losses.items():
             message = f"{self._describe(guard, fate)}; for example, {result}"
-            self._proven[guard.route, guard.name] = message
-        if len(self._proven) >= _MAX_LOSSES:
+            self.proven[guard.route, guard.name] = message
+        if len(self.proven) >= _MAX_LOSSES:
             raise _Finished
 
     def _describe(self, guard: Guard, fate: _Fate) -> str:
@@ -398,6 +500,10 @@ class _Comparison:
                 f"requests for route {old.name} of {self._subject} may go to route {new.name} and "
                 f"lose the guard {guard.name}, which cannot be ruled out {reason}",
             )
+
+
+def _without_hostname(row: MatchRow) -> MatchRow:
+    return MatchRow(row.route, replace(row.match, hosts=(), sni=()), b"", b"", row.guards, [], None)
 
 
 def _route_of(found: FoundRoute | RouteMiss) -> str | None:

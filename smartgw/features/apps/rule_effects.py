@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator
 from smartgw.base.secrets import Secret, split_secret_reference
 from smartgw.features.apps.double_passwords import double_password_effects, policy_password_effects
 from smartgw.features.apps.exposure import AccessLevel, apps_routing_to, direct_access
-from smartgw.features.apps.guard_changes import guard_changes
+from smartgw.features.apps.guard_changes import AutomaticNames, GuardChange, guard_changes
 from smartgw.features.apps.holders import SITE_PREFIX
 from smartgw.features.apps.parsed import readable_rules
 from smartgw.features.apps.queries import (
@@ -111,7 +111,8 @@ def guard_effects(
         yield Effect(key, "exposed" if is_dropped else "notice", message, needs_force=is_dropped)
     else:
         old, new = effective_rules(before, app_id), effective_rules(after, app_id)
-        yield from _exposures(key, subject, old, new)
+        names = AutomaticNames.of(after, get_app(after, app_id))
+        yield from _exposures(key, guard_changes(subject, old, new, names))
 
 
 def policy_effects(before: ConfigState, after: ConfigState, key: str) -> Iterator[Effect]:
@@ -125,13 +126,12 @@ def policy_effects(before: ConfigState, after: ConfigState, key: str) -> Iterato
     if old is None:
         yield Effect(key, "notice", f"{describe_key(key)} now applies to {apps}")
     else:
-        yield from _exposures(
-            key, f"{describe_key(key)} (used by {apps})", old.content, new.content
-        )
+        subject = f"{describe_key(key)} (used by {apps})"
+        yield from _exposures(key, guard_changes(subject, old.content, new.content))
 
 
-def _exposures(key: str, subject: str, old: bytes | None, new: bytes | None) -> Iterator[Effect]:
-    for message, needs_force in guard_changes(subject, old, new):
+def _exposures(key: str, changes: Iterable[GuardChange]) -> Iterator[Effect]:
+    for message, needs_force in changes:
         yield Effect(key, "exposed", message, needs_force=needs_force)
 
 

@@ -92,7 +92,8 @@ class Protection:
     Attributes:
         is_empty: the rules turn nobody away.
         methods: every method that the routes may treat differently from POST.
-        guards_named_pages: a guard names a hostname and a path.
+        named_rows: the guarded rows that name a hostname and a path.
+        guards_named_pages: there is such a row.
     """
 
     def __init__(self, table: RouteTable) -> None:
@@ -157,7 +158,7 @@ class Protection:
             and _hostname_of(row) not in private
         ]
         self._named = RouteIndex(named, fold=True) if named else None
-        self._named_rows = named
+        self.named_rows = named
         self._named_marks = {_landmark(row.match.path) for row in named}
         self.guards_named_pages = bool(named)
         self._guards_calls = not table.rules.literal_paths and (
@@ -178,7 +179,7 @@ class Protection:
         decided = {_paths_of(row.match.path) for row in unnamed}
         names = [
             row.route.name
-            for row in self._named_rows
+            for row in self.named_rows
             if _paths_of(row.match.path) not in decided and self._servers[row.route.name] & opened
         ]
         return list(dict.fromkeys(names))
@@ -305,7 +306,8 @@ class Protection:
             for target in aliases if is_rewritten else (received.target, *aliases):
                 for method in methods:
                     page = received._replace(method=method, target=target)
-                    yield from self._guards_on_other_hostnames(page, servers)
+                    for named in self.routes_on_other_hostnames(page, servers):
+                        yield from self._guards_of(named.route, named)
         for target in aliases:
             for method in methods:
                 other = self._find_for(received._replace(method=method, target=target), servers)
@@ -316,10 +318,11 @@ class Protection:
                 if not _is_catch_all(other.match) or (target == sent_target and not is_one_page):
                     yield from self._guards_at(other)
 
-    def _guards_on_other_hostnames(self, page: Page, servers: Servers) -> Iterator[PageGuard]:
-        """Yield the guards that a page has at the hostnames that the rules name.
+    def routes_on_other_hostnames(self, page: Page, servers: Servers) -> Iterator[FoundRoute]:
+        """Yield the routes of named hostnames whose guards cover a page at an automatic name.
 
         A route of the page's own for the guarded path is an exception, and so is a private site.
+        Raises PageClosed.
         """
         if self._named is None:
             return
@@ -341,7 +344,11 @@ class Protection:
             if other is None or not (_names_hostname(other.match) and _has_path(other.match)):
                 continue
             if own is None or not _is_exception(own.match, other.match):
-                yield from self._guards_of(other.route, other)
+                yield other
+
+    def servers_behind(self, route: Route) -> Servers:
+        """Return what a route leads to."""
+        return self._servers[route.name]
 
     def guards_for_other_apps(
         self, page: Page, overrides: Collection[bytes], *, one_spelling: bool

@@ -10,7 +10,8 @@ from hypothesis import strategies as st
 
 from smartgw.features.apps.effects import app_effects
 from smartgw.features.apps.exposure import AccessLevel, app_access, direct_access
-from smartgw.features.apps.guard_changes import GuardChange, compare_rules
+from smartgw.features.apps.guard_changes import AutomaticNames, GuardChange, compare_rules
+from smartgw.features.apps.queries import get_rules
 from smartgw.features.apps.records import App, RulesHead, app_key, rules_key
 from smartgw.features.apps.rule_effects import rule_effects
 from smartgw.proxy.app_rules import read
@@ -22,6 +23,8 @@ from smartgw.routing.rules.document import RulesRefused
 from smartgw.routing.rules.plugin_entry import Admits
 from smartgw.routing.rules.table import FoundRoute, RouteTable
 from smartgw.state.config_state import ConfigState
+from smartgw.state.going_back import go_back
+from smartgw.state.settings import SETTINGS_KEY, SharedSettings
 
 Json = dict[str, Any]
 GUARD = [{"ip_filter": {"allow": ["10.0.0.0/8"]}}]
@@ -52,7 +55,7 @@ def changes(old: Json | list[Json], new: Json | list[Json]) -> list[GuardChange]
     before, after = (
         read({"routes": each} if isinstance(each, list) else each) for each in (old, new)
     )
-    return compare_rules("shop", before, after)
+    return compare_rules("shop", before, after, AutomaticNames(b"shop", (b"apps.test",)))
 
 
 @pytest.mark.parametrize(
@@ -102,6 +105,64 @@ def test_a_lost_guard_is_shown_with_an_example(old: Any, new: Any, example: str)
 )
 def test_a_harmless_change_is_not_reported(rules: Any) -> None:
     assert not changes([ADMIN, REST], rules)
+
+
+NAMED = route("admin", prefix="/admin", hostnames=["shop.example"], plugins=GUARD)
+AUTOMATIC = ["shop.apps.test"]
+
+
+@pytest.mark.parametrize(
+    ("added", "example"),
+    [
+        (route("new", prefix="/admin", hostnames=AUTOMATIC), "GET /admin (Host: shop.apps.test, "),
+        (route("new", path="/admin/users", hostnames=AUTOMATIC), "GET /admin/users (Host: "),
+        (route("new", prefix="/admin", hostnames=AUTOMATIC, methods=["PUT"]), "PUT /admin "),
+        (route("new", prefix="/admin", hostnames=["*.apps.test"]), "GET /admin (Host: "),
+        (route("new", prefix="/admin"), "GET /admin (under the base domain) would become public"),
+        (route("new", hostnames=AUTOMATIC, plugins=PASSWORD), "would go to route new"),
+        (route("new", hostnames=AUTOMATIC), None),
+        (route("new", prefix="/blog", hostnames=AUTOMATIC), None),
+        (route("new", prefix="/admin", hostnames=AUTOMATIC, plugins=GUARD), None),
+        (route("new", prefix="/admin", hostnames=["staging.example"]), None),
+        (route("new", prefix="/admin", hostnames=["*.customers.test"]), None),
+        ({**route("new", prefix="/admin", hostnames=AUTOMATIC), "to": "blog"}, None),
+        ({**route("new", prefix="/admin", hostnames=AUTOMATIC), "to": "denied"}, None),
+    ],
+)
+def test_opening_a_named_guards_path_at_the_automatic_name_needs_force(
+    added: Json, example: str | None
+) -> None:
+    upstreams = {"blog": {"app": "blog"}, **DENIED}
+    new = {"routes": [NAMED, REST, added], "upstreams": upstreams}
+    found = changes([NAMED, REST], new)
+    assert [force for _, force in found] == ([] if example is None else [True])
+    assert example is None or example in found[0].message
+    # An exception that is already there needs no second confirmation.
+    assert not changes(
+        new, {**new, "routes": [NAMED, REST, added, route("x", path="/x", hostnames=["a.test"])]}
+    )
+
+
+@pytest.mark.parametrize("settings", [{}, {"base_domains": ["apps.test"]}])
+@pytest.mark.parametrize(("hostname", "needs_force"), [("shop.apps.test", True), ("a.test", False)])
+def test_an_apps_automatic_name_is_known_from_the_state(
+    settings: Json, hostname: str, needs_force: bool
+) -> None:
+    state, _ = ConfigState().with_change({SETTINGS_KEY: SharedSettings.of(settings)})
+    before = with_rules(state, "shop", {"routes": [NAMED, REST]})
+    added = route("new", prefix="/admin", hostnames=[hostname])
+    after = with_rules(before, "shop", {"routes": [NAMED, REST, added]})
+    effects = rule_effects(before, after, rules_key("shop"))
+    assert any(effect.needs_force for effect in effects) == needs_force
+
+
+def test_going_back_does_not_reopen_the_automatic_name() -> None:
+    opened = [NAMED, REST, route("new", prefix="/admin", hostnames=AUTOMATIC)]
+    older = with_rules(ConfigState(), "shop", {"routes": opened}).record(rules_key("shop"))
+    newest = with_rules(ConfigState(), "shop", {"routes": [NAMED, REST]})
+    change, kept = go_back(newest, {rules_key("shop"): older})
+    assert kept
+    assert get_rules(newest.with_change(change)[0], "shop") == get_rules(newest, "shop")
 
 
 def test_a_fixed_refusal_covers_other_spellings_like_any_guard() -> None:
@@ -389,4 +450,6 @@ def test_the_result_agrees_with_the_route_tables(
     needs_force = any(change.needs_force for change in changes(old, new))
     assert needs_force or not loses_guard()
     is_guard_outranking = new[:1] == old[:1] and all(each["priority"] < 0 for each in new[1:])
-    assert not (needs_force and is_guard_outranking)
+    # At the automatic name, any route for the path comes before the guard of another hostname.
+    names_hostname = not {"hostnames", "sni"}.isdisjoint(old[0]["match"][0])
+    assert not (needs_force and is_guard_outranking and not names_hostname)
