@@ -122,11 +122,15 @@ class DestinationGuards:
         """Return whether an app's hosts say that `/v1/models` and `/models` are two pages."""
         known = clearance_of(cast("Routed", exchange.routed)).one_spelling
         app = self._targets.table_of(exchange).app(destination.app_id) or destination
-        # A request that waits for a restarting host keeps the answer that it had.
         if (spellings := app.spellings()) == 1:
             known.add(app.app_id)
         elif spellings:
             known.discard(app.app_id)
+        elif app.app_id not in known:  # a request that waits for a host keeps its answer
+            targets = self._targets
+            has_peers = bool(targets.view.peers)
+            if targets.waiter.restarts.has_one_spelling(app, exchange.started, has_peers=has_peers):
+                known.add(app.app_id)
         return app.app_id in known
 
     def _app_refusal(self, exchange: Exchange, app: VirtualHost) -> CallerRefusal | None:

@@ -106,6 +106,22 @@ class Restarts:
         elapsed = now - outage.started if outage is not None and is_ongoing else 0.0
         return elapsed < self.timeout and self._had_host(target, deployment_id, now, False)
 
+    def has_one_spelling(self, app: VirtualHost, now: float, *, has_peers: bool) -> bool:
+        """Return whether no host that removes `/v1` is in sight of an app that has none here.
+
+        Only another gateway, or a host that connects later, can then serve a request. Both check
+        again, but an older gateway does not, so there must be some evidence of what it would reach.
+        """
+        absent = [
+            entry
+            for host_id in self.hosts_of(app.app_id, app.tenant)
+            if (entry := self._departed.get(host_id) or self._unresponsive.get(host_id))
+        ]
+        if not all(host.one_spelling for host, _ in absent):
+            return False
+        is_restarting = any(now - left_at < self.timeout for _, left_at in absent)
+        return is_restarting or not (has_peers or self._was_at_sibling(app, None, now))
+
     def _had_host(
         self, target: VirtualHost, deployment_id: str, now: float, forwarded: bool
     ) -> bool:
@@ -116,7 +132,7 @@ class Restarts:
             return True
         return not forwarded and self._was_at_sibling(target, deployment_id, now)
 
-    def _was_at_sibling(self, target: VirtualHost, deployment_id: str, now: float) -> bool:
+    def _was_at_sibling(self, target: VirtualHost, deployment_id: str | None, now: float) -> bool:
         subset = target.upstream if isinstance(target.upstream, HostSubset) else None
         recent = [table for table, until in self._former_siblings if now - until < self.timeout]
         tables = [self._siblings, *recent]

@@ -31,7 +31,7 @@ class Clearance:
         passed: the app ID and the text of each destination guard whose I/O has admitted it.
         form: reads the body for method overrides, or None.
         admitted: the destination, configuration and caller that `refusal` last accepted.
-        one_spelling: the apps whose hosts, when it last had any here, all said `one_spelling`.
+        one_spelling: the apps that were last seen without a host that removes `/v1`.
     """
 
     def __init__(self) -> None:

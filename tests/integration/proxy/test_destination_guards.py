@@ -217,3 +217,13 @@ async def test_a_host_with_a_versioned_base_path_is_guarded_under_both(tmp_path:
         ):
             await until(lambda: gateway.routes_to(host))
             assert (await gateway.send("POST", "/embeddings")).source == "ip_denied"
+
+
+async def test_a_guard_on_v1_leaves_other_pages_of_an_app_without_hosts(tmp_path: Path) -> None:
+    async with wired_gateways(tmp_path, "c1", "c2") as (near, _):
+        await near.write(rules_of("shop", V1_GUARD))
+        # The other cluster may have a model server, behind a gateway that does not check.
+        assert (await near.send("GET", "/models")).source == "ip_denied"
+        near.list_clusters(near)
+        assert (await near.send("GET", "/models")).source == "no_upstream"
+        assert (await near.send("GET", "/v1/models")).source == "ip_denied"

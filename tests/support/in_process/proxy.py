@@ -89,10 +89,24 @@ class InProcessProxy:
         update = AppUpdate(app_id, app_id.encode(), (), app.routing_config, document, tenant or "")
         self._table.register([with_compiled_rules(update)], ())
         self._table.publish()
+        self.put_host(app_id)
+
+    def put_host(self, app_id: str, *, routed: bool = True, one_spelling: bool = False) -> None:
+        """Replace an app's host. Requests wait for one that is no longer `routed`."""
         key = identity_of(app_id).public_key
-        host = HostUpdate(app_id, "http://127.0.0.1:1", key, (app_id,), 100, routed=True)
-        self._table.apply((host,), ())
-        self.proxy.targets.snapshot = self._table.snapshot
+        host = HostUpdate(
+            app_id,
+            "http://127.0.0.1:1",
+            key,
+            (app_id,),
+            100,
+            routed=routed,
+            one_spelling=one_spelling,
+        )
+        restarts = self.proxy.targets.waiter.restarts
+        restarts.hosts_of = self._table.hosts_of
+        restarts.host_changed(self._table.entry(app_id), host, asyncio.get_running_loop().time())
+        self.proxy.targets.snapshot = self._table.apply((host,), ())
 
     def put_update(self, update: AppUpdate | DomainUpdate) -> None:
         """Apply an update from the shared state. The app keeps its hosts."""

@@ -12,6 +12,7 @@ from smartgw.proxy.explain import ExplainRequest, Explanation
 from smartgw.proxy.plugins.scrypt import hash_password
 from smartgw.routing.table import DomainUpdate
 from smartgw_hosts.http.heads import HeadLimits
+from tests.support.cases.models import Client
 from tests.support.in_process.local_plane import until
 from tests.support.in_process.proxy import ADMITTED, InProcessProxy, bearer
 
@@ -598,3 +599,24 @@ async def test_a_public_hostname_can_hide_a_page_of_the_private_ones() -> None:
     gateway.put_app("shop", rules=rules(hidden, public, REST | {"plugins": OFFICE}))
     assert await outcome(gateway, "shop", "GET /admin", STAFF) == ADMITTED
     assert await outcome(gateway, "shop", "GET /admin") == "ip_denied"
+
+
+@pytest.mark.parametrize(
+    ("had_one_spelling", "has_one_spelling", "expected"),
+    [(True, True, ADMITTED), (True, False, "no_upstream"), (False, True, "ip_denied")],
+)
+async def test_a_guard_on_v1_while_the_host_restarts(
+    had_one_spelling: bool, has_one_spelling: bool, expected: str
+) -> None:
+    gateway = InProcessProxy()
+    gateway.put_app("shop", rules=rules(CALLS, REST))
+    gateway.proxy.targets.waiter.set_timeout(20)
+    gateway.put_host("shop", one_spelling=had_one_spelling)
+    gateway.put_host("shop", routed=False)
+    exchange = gateway.exchange("shop", request="GET /models")
+    gateway.proxy.accept(exchange)
+    assert gateway.proxy.counters.restart_waits == had_one_spelling
+    gateway.put_host("shop", one_spelling=has_one_spelling)
+    client = cast("Client", exchange.downstream)
+    await until(lambda: client.status or gateway.host.received)
+    assert await gateway.outcome(exchange) == expected
