@@ -1295,6 +1295,8 @@ class RecentRequest(TypedDict):
     attempts: int
     gateway: str | None
     sampled: bool
+    route: str | None
+    upstream: str | None
 
 class RecentRequestList(TypedDict):
     coverage: Coverage

@@ -10,6 +10,7 @@ from typing import Final
 
 from smartgw.base.errors import Reason
 from smartgw.routing.clusters import peer_hello
+from smartgw.routing.clusters.forward_status import is_failure
 from smartgw.routing.credentials import masked
 from smartgw.routing.wellknown import PROBE_PATH, is_reserved
 from smartgw.telemetry.app_outcomes import ABANDONED, APP_ERROR
@@ -340,8 +341,11 @@ def count(entries: Iterable[Entry], counts: TrafficCounts, sampler: RequestSampl
         refusal = entry[_APP_REFUSAL]
         if refusal is not None:
             sampler.add_failure(refusal.reason, entry)
-        elif reason is not None or status >= 500:
-            sampler.add_failure(reason or APP_ERROR, entry)
+        elif reason is not None:
+            sampler.add_failure(reason, entry)
+        elif status >= 500:
+            is_from_rules = bool(app_id) and entry[_CLUSTER] is None
+            sampler.add_failure(RULE_REFUSED if is_from_rules else APP_ERROR, entry)
         elif status >= 400:
             _sample_refusal(entry, sampler)
         elif duration >= SLOW_REQUEST_SECONDS and status != 101:
@@ -363,7 +367,8 @@ def count(entries: Iterable[Entry], counts: TrafficCounts, sampler: RequestSampl
             from_peer=entry[_SENDER] is not None,
         )
         if reason is not None:
-            counts.count_error(app_id, reason)
+            for_sender = entry[_SENDER] is not None and is_failure(entry[_REASON], status)
+            counts.count_error(app_id, reason, for_sender=for_sender)
         if entry[_SENDER] is None:
             # A redirect or a CORS preflight that the gateway answers says nothing about the app.
             if answered and 0 < status < 500 and (status == 200 or entry[_CLUSTER] is not None):
@@ -483,6 +488,8 @@ def summarize(kind: str, entry: Entry, sampled: bool = False) -> FinishedRequest
         caller=(caller or "")[:_MAX_TEXT],
         sampled=sampled,
         retry_after=entry[_RETRY_AFTER],
+        route=(entry[_ROUTE] or "")[:_MAX_TEXT],
+        upstream=entry[_UPSTREAM] or "",
     )
     refusal = entry[_APP_REFUSAL]
     if refusal is None:

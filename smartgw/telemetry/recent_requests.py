@@ -69,6 +69,7 @@ class FinishedRequest(NamedTuple):
             named. Otherwise empty.
         sampled: Whether similar requests at about the same time were left out.
         retry_after: The seconds from the end of the request until a limit admits the client, or 0.
+        route, upstream: What the rules chose, or a catalog's model and deployment. Otherwise empty.
     """
 
     kind: str
@@ -90,6 +91,8 @@ class FinishedRequest(NamedTuple):
     caller: str = ""
     sampled: bool = False
     retry_after: int = 0
+    route: str = ""
+    upstream: str = ""
 
     @property
     def ended(self) -> float:

@@ -78,6 +78,8 @@ class TrafficCounts:
         hosts: Requests by app id and host id. The host is "" if another cluster or the gateway
             itself responded.
         errors: Gateway errors by app id and reason.
+        returned: The part of each row of `errors` that went back to a forwarding gateway, which
+            then tried elsewhere or counted an error of its own.
         forwards: Requests served by other clusters, by cluster.
         refused: Rate-limited requests by app id and client.
         unanswered: Requests that a host received but did not respond to, by app id and host id.
@@ -97,6 +99,7 @@ class TrafficCounts:
 
     hosts: dict[tuple[str, str], HostCounts] = field(default_factory=dict)
     errors: dict[tuple[str, str], int] = field(default_factory=dict)
+    returned: dict[tuple[str, str], int] = field(default_factory=dict)
     forwards: dict[str, int] = field(default_factory=dict)
     refused: dict[tuple[str, str], int] = field(default_factory=dict)
     unanswered: dict[tuple[str, str], int] = field(default_factory=dict)
@@ -150,9 +153,11 @@ class TrafficCounts:
         """Count a request over the rate limit."""
         self._count("refused", self.refused, (app_id, client), 1)
 
-    def count_error(self, app_id: str, reason: str) -> None:
-        """Count a gateway error."""
+    def count_error(self, app_id: str, reason: str, *, for_sender: bool = False) -> None:
+        """Count a gateway error. For `for_sender`, see `returned`."""
         self._count("errors", self.errors, (app_id, reason), 1)
+        if for_sender:
+            self._count("returned", self.returned, (app_id, reason), 1)
 
     def count_unanswered(self, app_id: str, host_id: str) -> None:
         """Count a request that a host did not respond to, in addition to `count`."""
@@ -229,6 +234,8 @@ class TrafficCounts:
             self._count("refused", self.refused, key, count)
         for key, count in other.errors.items():
             self._count("errors", self.errors, key, count)
+        for key, count in other.returned.items():
+            self._count("returned", self.returned, key, count)
         for key, count in other.unanswered.items():
             self._count("unanswered", self.unanswered, key, count)
         for chosen, count in other.upstreams.items():

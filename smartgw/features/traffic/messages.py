@@ -5,6 +5,7 @@ tenants or series that the caller may see. Unknown query fields are rejected, so
 gateway cannot ignore a filter.
 """
 
+from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Annotated, Final
@@ -17,7 +18,7 @@ from smartgw.control.api.relay import gateway_query
 from smartgw.control.health.heartbeat import ReportModel
 from smartgw.features.hosts.api.hosts import HostRow
 from smartgw.features.traffic.history import TIERS, SeriesKey
-from smartgw.features.traffic.models import RecentRequest
+from smartgw.features.traffic.models import RecentRequest, ReportedRequest
 from smartgw.features.traffic.recorder import Part, TallyTable
 from smartgw.features.traffic.tally import HEADER_LENGTH
 
@@ -128,9 +129,16 @@ class RequestsInPeriodQuery(RequestsQuery):
 
 
 class Requests(TrafficAnswer):
-    """Recent requests, newest first."""
+    """Recent requests, newest first. `routes` has their routes and upstreams, by `record_id`."""
 
-    requests: list[RecentRequest]
+    requests: list[ReportedRequest]
+    routes: dict[str, tuple[str, str]] = Field(default_factory=dict)
+
+    def with_routes(self) -> Iterator[RecentRequest]:
+        """Yield the requests as the API lists them."""
+        for request in self.requests:
+            route, upstream = self.routes.get(request.record_id, ("", ""))
+            yield RecentRequest(**dict(request), route=route or None, upstream=upstream or None)
 
 
 @dataclass(frozen=True)

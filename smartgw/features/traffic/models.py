@@ -203,7 +203,7 @@ class AppTrafficDetail(AppTraffic):
     hosts_message: HostsMessage
     errors: dict[str, int] = Field(
         examples=[{"no_upstream": 3}],
-        description="The errors that gateways generated in the last minute, by reason.",
+        description="The gateway errors that clients got in the last minute, by reason.",
     )
     avoided: list[AvoidedHost]
 
@@ -273,8 +273,8 @@ class HostList(TablePage):
     note: str | None = Field(examples=[None], description="Why hosts may be missing from the list.")
 
 
-class RecentRequest(Model):
-    """A finished request."""
+class ReportedRequest(Model):
+    """A request as gateways report it to each other. Older ones reject any new field."""
 
     request_id: str = Field(examples=["5f0c1e2d3b4a5968"])
     record_id: str = Field(
@@ -303,7 +303,8 @@ class RecentRequest(Model):
     reason: str = Field(
         examples=["no_upstream"],
         description="The gateway's error reason, or `ok`, `slow`, `disconnected`, `app_error` (the "
-        "app's 5xx), `app_refused` (the app's 4xx), `rule_refused` or `api_refused`.",
+        "app's 5xx), `app_refused` (the app's 4xx), `rule_refused` (a 4xx or 5xx from the app's "
+        "rules) or `api_refused`.",
     )
     message: str = Field(examples=["No healthy host is available for this app."])
     app_id: str | None = Field(examples=["shop"])
@@ -317,6 +318,19 @@ class RecentRequest(Model):
     )
     gateway: str | None = Field(examples=["eu-1/gw-1"], description="Null for tenants.")
     sampled: bool = Field(description="Whether similar requests at that time were left out.")
+
+
+class RecentRequest(ReportedRequest):
+    """A finished request."""
+
+    route: str | None = Field(
+        examples=["api"],
+        description="The route that the request took, or a catalog's model. Null if there was "
+        "none, or if the gateway that chose it has not kept it.",
+    )
+    upstream: str | None = Field(
+        examples=["hosts"], description="The route's upstream, or the model's deployment."
+    )
 
 
 class RecentRequestList(Model):

@@ -45,7 +45,7 @@ class TallyTable(StrEnum):
     UNANSWERED = auto()
     """The requests to which a host did not respond, by host."""
     ERRORS = auto()
-    """The gateway's errors, by reason."""
+    """The gateway's errors that clients got, by reason."""
     RATE_LIMITED = auto()
     """The requests over a rate limit, by client."""
     FORWARDS = auto()
@@ -235,7 +235,8 @@ class Recorder:
                 Tally(count, failed=count),
             )
         for (app_id, reason), count in counts.errors.items():
-            yield TallyKey(TallyTable.ERRORS, key_of(app_id), reason), Tally(count)
+            if (own := count - counts.returned.get((app_id, reason), 0)) > 0:
+                yield TallyKey(TallyTable.ERRORS, key_of(app_id), reason), Tally(own)
             if reason in ROUTING_ERRORS:
                 for key in (HANDLED, key_of(app_id)):
                     yield TallyKey(TallyTable.HEALTH, key), Tally(failed=count)

@@ -45,6 +45,12 @@ NO_FORWARD_STATUS = ForwardStatus(failed=None, sent=b"", other_directory=False)
 _CLOSES_CONNECTION = b"failed=%b;" % Reason.FORWARD_REFUSED.value.encode()
 
 
+def is_failure(reason: str | None, status: int) -> bool:
+    """Return whether the sender handles an error itself, instead of passing the response on."""
+    # A catalog responds with 429 when all hosts are at capacity.
+    return reason is not None and (status in _FAILURE or reason == Reason.SATURATED)
+
+
 def line(
     reason: Reason | None,
     status: int,
@@ -62,8 +68,7 @@ def line(
         declined, restarting: see `ForwardStatus`.
     """
     parts = []
-    # A catalog responds with 429 when all hosts are at capacity.
-    if reason is not None and (status in _FAILURE or reason is Reason.SATURATED):
+    if reason is not None and is_failure(reason.value, status):
         parts.append(b"failed=%b; sent=%b" % (reason.value.encode(), sent))
         if restarting:
             parts.append(b"restarting")

@@ -1,6 +1,7 @@
 """Tests which requests are kept and listed under load."""
 
 import asyncio
+import json
 import time
 from collections.abc import Iterable
 from datetime import datetime
@@ -8,9 +9,11 @@ from typing import Any
 
 import pytest
 
+from smartgw.features.status.outages.evidence import decode_requests, encode_requests
 from smartgw.features.traffic.api.answers import _describe
 from smartgw.features.traffic.api.views import _is_sampling
 from smartgw.features.traffic.cli.requests import SeenRequests
+from smartgw.features.traffic.recorder import Recorder, TallyTable
 from smartgw.proxy.log_line import (
     MAX_SUCCESSES_PER_APP,
     Entry,
@@ -85,6 +88,9 @@ async def test_a_search_lets_other_work_run_and_survives_eviction() -> None:
         (entry(status=403), ["app_refused"]),
         (entry(status=403, duration=2.0), ["app_refused"]),
         (entry(status=403, cluster=None), ["rule_refused"]),
+        (entry(status=503, cluster=None), ["rule_refused"]),
+        (entry(status=503), ["app_error"]),
+        (entry(status=503, host_id=None), ["app_error"]),
         (entry(status=401, app_id="", cluster=None), ["api_refused"]),
         (entry(app_id=""), []),
         (entry(status=0), ["disconnected"]),
@@ -94,6 +100,31 @@ async def test_a_search_lets_other_work_run_and_survives_eviction() -> None:
 )
 def test_the_kind_says_who_answered(logged: Entry, kinds: list[str]) -> None:
     assert [request.kind for request in kept([logged])] == kinds
+
+
+def test_the_route_is_recorded_in_forms_that_older_gateways_can_read() -> None:
+    (request,) = kept([entry(status=503, cluster=None)])
+    assert (request.route, request.upstream) == ("api", "v2")
+    assert "route" not in _describe(request, "east/g1").model_dump()
+    stored = encode_requests([request])
+    assert [len(row) for row in json.loads(stored)] == [19]
+    assert [item.request_id for item in decode_requests(stored)] == [request.request_id]
+
+
+@pytest.mark.parametrize(
+    ("status", "reason", "counted"), [(503, "no_upstream", 1), (429, "rate_limited", 2)]
+)
+def test_a_forwarded_error_counts_only_if_the_sender_passes_it_on(
+    status: int, reason: str, counted: int
+) -> None:
+    batch, counts = TrafficCounts(), TrafficCounts()
+    errors = [entry(status=status, reason=reason, from_cluster=each) for each in (None, "west")]
+    count(errors, batch, RequestSampler())
+    counts.add(batch)
+    recorder = Recorder("east/g1", lambda _: "acme")
+    for now, traffic in ((1_000.0, counts), (1_010.0, TrafficCounts())):
+        list(recorder.add(traffic, now))
+    assert recorder.minute.counts(TallyTable.ERRORS, ("acme", "shop")) == {reason: counted}
 
 
 def test_a_client_cannot_hide_a_refusal_behind_the_path_of_a_handshake() -> None:

@@ -6,12 +6,15 @@ from collections.abc import Iterable
 from typing import Final
 
 from pydantic import ConfigDict, TypeAdapter, ValidationError
+from pydantic_core import to_json
 
 from smartgw.control.health.events import OperatorEvent
 from smartgw.control.health.history import TrackedProblem
 from smartgw.telemetry.recent_requests import MESSAGES, FinishedRequest
 
 MAX_REQUESTS: Final = 2_000
+_STORED_FIELDS: Final = FinishedRequest._fields.index("route")
+"""After a rollback, an older gateway would drop all requests if they had any more fields."""
 
 _EVENT: Final = TypeAdapter(tuple[OperatorEvent], config=ConfigDict(defer_build=True))
 _PROBLEMS: Final = TypeAdapter(list[TrackedProblem], config=ConfigDict(defer_build=True))
@@ -46,7 +49,8 @@ def decode_problems(data: bytes) -> list[TrackedProblem] | None:
 def encode_requests(requests: Iterable[FinishedRequest]) -> bytes:
     """Encode requests with Unix times, because monotonic time starts over with the machine."""
     offset = time.time() - time.monotonic()
-    return _REQUESTS.dump_json([item._replace(started=item.started + offset) for item in requests])
+    rows = (item._replace(started=item.started + offset) for item in requests)
+    return to_json([row[:_STORED_FIELDS] for row in rows])
 
 
 def decode_requests(data: bytes) -> list[FinishedRequest]:

@@ -147,14 +147,16 @@ class LocalAnswers:
             tenants=query.tenants,
             period=period,
         )
-        requests = []
+        requests, routes = [], {}
         async for request in slices.sliced(found):
             # Other causes may name the platform's authentication service.
             is_denied = request.status in _DENIED or request.kind == Reason.TOO_MANY_GUESSES
             may_see_cause = query.tenants is None or is_denied
             shown = request if may_see_cause else request._replace(cause="")
             requests.append(_describe(shown, self._context.heartbeat.name))
-        return messages.Requests(requests=requests)
+            if request.route:
+                routes[requests[-1].record_id] = request.route, request.upstream
+        return messages.Requests(requests=requests, routes=routes)
 
 
 def _record_id(request: FinishedRequest, gateway: str) -> str:
@@ -163,7 +165,7 @@ def _record_id(request: FinishedRequest, gateway: str) -> str:
     return hashlib.sha256(repr(identity).encode()).hexdigest()[:16]
 
 
-def _describe(request: FinishedRequest, gateway: str) -> models.RecentRequest:
+def _describe(request: FinishedRequest, gateway: str) -> models.ReportedRequest:
     message = MESSAGES[request.kind]
     if request.kind == OK and not request.cluster:
         message = "The gateway answered this request itself, for example with a redirect."
@@ -175,7 +177,7 @@ def _describe(request: FinishedRequest, gateway: str) -> models.RecentRequest:
     if request.kind == Reason.TOO_MANY_GUESSES:
         end = rfc3339(started + request.seconds + request.retry_after)
         message += f" The lockout ends at {end}, even if the password is changed."
-    return models.RecentRequest(
+    return models.ReportedRequest(
         request_id=request.request_id,
         record_id=_record_id(request, gateway),
         time=rfc3339(started),

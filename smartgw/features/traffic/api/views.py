@@ -523,7 +523,8 @@ class View:
             answers = (await self._query(messages.REQUESTS_IN_PERIOD, in_period)).values()
         else:
             answers = (await self._query(messages.REQUESTS, peer_query)).values()
-        found = [item for answer in answers for item in answer.requests]
+        reported = (item for answer in answers for item in answer.with_routes())
+        found = [item async for item in slices.sliced(reported)]
         # The search for one request, and the list of one gateway, show every step.
         if not (query.id or self._gateway):
             found = [item for item in found if not _is_declined_forward(item)]
@@ -682,22 +683,23 @@ def _without_forwarding_copies(requests: list[models.RecentRequest]) -> list[mod
         if request.from_cluster is not None
     }
     kept = []
-    callers = {}
+    first_gateway_knew = {}
     for request in requests:
         cluster = _cluster_of(request.gateway)
         copy = served.get((request.request_id, request.status, cluster))
         # A request from a sibling gateway names its own cluster as the sender.
         if copy is None or request.from_cluster == cluster:
             kept.append(request)
-        elif request.caller:  # only the gateway that ran the guards may know the user
-            callers[id(copy)] = request.caller
+        else:  # only the gateway that ran the rules may know the user and the route
+            known = request.model_dump(include={"caller", "route", "upstream"}, exclude_none=True)
+            first_gateway_knew[id(copy)] = known
     return [
-        item.model_copy(update={"caller": callers[id(item)]}) if id(item) in callers else item
+        item.model_copy(update=added) if (added := first_gateway_knew.get(id(item))) else item
         for item in kept
     ]
 
 
-def _age(request: models.RecentRequest, now: float) -> float:
+def _age(request: models.ReportedRequest, now: float) -> float:
     """Return the seconds since a request ended."""
     return now - datetime.fromisoformat(request.time).timestamp() - request.duration_seconds
 

@@ -371,6 +371,8 @@ def _describe_id(results: Sequence[Mapping[str, Any]], text: str) -> Iterator[st
         url = f"{scheme}{request['hostname']}{request['path']}"
         method = shlex.quote(request["method"])
         yield f"See what happens now: smartgw explain {shlex.quote(url)} --method {method}"
+        if request.get("route"):
+            yield "Add its query and headers, such as cookies, which are not recorded."
     listed = next((gateway["listed"] for gateway in responses if gateway["listed"]), None)
     if listed is not None:
         yield f"cluster {text} is {listed['state']}"
@@ -395,6 +397,7 @@ def _request(name: str, request: RecentRequest) -> Iterator[str]:
     yield f"  when       {request['time']}, took {request['duration_seconds']} s"
     details = [
         *([f"app {request['app_id']}"] if request["app_id"] else []),
+        *(f"{name} {value}" for name in ("route", "upstream") if (value := request.get(name))),
         *([f"host {request['host_id']}"] if request["host_id"] else []),
         *([f"forwarded by {request['from_cluster']}"] if request["from_cluster"] else []),
         *([f"answered by {request['cluster']}"] if request["cluster"] else []),

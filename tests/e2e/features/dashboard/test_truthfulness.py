@@ -190,6 +190,28 @@ async def test_requests_are_listed_by_relevance_and_explained(
         assert "detail" not in await dashboard.text(DIALOG)
 
 
+async def test_a_past_request_is_explained_by_the_route_that_it_took(
+    federation: Federation, gateway: Gateway, chromium: Chromium, capsys: pytest.CaptureFixture[str]
+) -> None:
+    app = federation.app("c1")
+    federation.host("c1", app)
+    beta = {"name": "beta", "match": [{"query": {"beta": "1"}}], "to": "down"}
+    rules = {"routes": [beta, {"name": "all"}], "upstreams": {"down": {"status": 503}}}
+    call(gateway, "PUT", f"apps/{app}/rules?wait=20", rules)
+    request_id = gateway.request(Federation.hostname(app), "/cart?beta=1").header("x-request-id")
+    async with open_dashboard(chromium, gateway, route=f"requests?app={app}") as dashboard:
+        await dashboard.wait_text("GET /cart", "main tbody")
+        await dashboard.click("Explain", within="GET /cart")
+        await dashboard.wait_text("route beta depends on them", DIALOG)
+        assert "A host serves" not in await dashboard.text(DIALOG)
+        await dashboard.click("Close")
+        await dashboard.go(f"explain?url={request_id}")
+        await dashboard.wait_text("No host received the request", "main")
+    explained = run(gateway, capsys, "explain", request_id)
+    assert "503 rule_refused" in explained
+    assert "route beta, upstream down" in explained
+
+
 async def test_the_last_minute_is_the_gateways_count(
     federation: Federation, gateway: Gateway, chromium: Chromium
 ) -> None:

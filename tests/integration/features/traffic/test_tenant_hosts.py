@@ -35,7 +35,8 @@ async def get() -> AsyncIterator[Get]:
     gateway = FakeGateway(store=MemoryStore(), all_hosts=hosts)
     request = ("app_error", "id", 1.0, 0.1, "client", "GET", "shop.test", "/", 500, "shop")
     gateway.monitor.requests.add(
-        FinishedRequest(*request, host.host_id, "east", "", 1, tenant="acme") for host in hosts
+        FinishedRequest(*request, host.host_id, "east", "", 1, tenant="acme", route="api")
+        for host in hosts
     )
     api, credentials = make_fake_api(gateway, issuer.auth())
     credentials.start()
@@ -69,6 +70,11 @@ async def test_a_tenant_sees_only_its_part_of_a_shared_host(get: Get) -> None:
     assert (host["apps"], host["gateway"], host["tunnel"]) == (["shop"], None, False)
     assert "secret" not in json.dumps(host)
     assert (await get("hosts?match=secret"))["found"] == 0
+
+
+async def test_a_request_is_listed_with_its_route(get: Get) -> None:
+    listed = (await get("requests?id=id"))["requests"]
+    assert {(row["route"], row["upstream"]) for row in listed} == {("api", None)}
 
 
 async def test_filters_do_not_reveal_hidden_hosts_or_gateways(get: Get) -> None:

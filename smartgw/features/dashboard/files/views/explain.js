@@ -3,6 +3,8 @@ import { ApiError, errorMessage } from "../core/api.js";
 import { setQuery } from "../core/router.js";
 import { card, cli, command, field, formValues, html, nothing, notice, page } from "../ui/index.js";
 import { explanation, loadExplanation } from "./shared/explanation.js";
+import { loadHelp } from "./shared/help.js";
+import { requestFacts } from "./shared/request-table.js";
 import { requestNote, resultsOf, resultsTable, search } from "./shared/search.js";
 
 const METHODS = ["GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS"];
@@ -27,10 +29,17 @@ async function explain(url, method) {
   }
 }
 
-/** @param {{url: string, method: string, result?: any, error?: ApiError, answers: any[]}} answer */
-function resultCard({ url, method, result, error, answers }) {
+/** @param {{url: string, method: string, result?: any, error?: ApiError, answers: any[], help: any}} answer */
+function resultCard({ url, method, result, error, answers, help }) {
+  /** @type {import("./shared/types.js").RecentRequest[]} */
+  const requests = answers.flatMap(({ response }) => response?.requests ?? []);
+  // The gateway that the client called knows what the client got.
+  const past = requests.find((request) => !request.from_cluster) ?? requests[0];
+  const recorded = past
+    ? card({ title: "What was recorded" }, requestFacts(past, help.errors[past.reason]))
+    : nothing;
   const matches = resultsOf(answers);
-  if (matches.length) return resultsTable(matches);
+  if (matches.length) return html`${recorded}${resultsTable(matches)}`;
   const note = requestNote(answers);
   return card(
     { title: `${method} ${url}` },
@@ -48,7 +57,8 @@ export default {
     if (!url) return null;
     const answer = await explain(url, method);
     const mayBeId = !answer.result?.app_id && !/\/|\w\.\w/.test(url);
-    return { url, method, ...answer, answers: mayBeId ? await search(url) : [] };
+    const [answers, help] = mayBeId ? await Promise.all([search(url), loadHelp()]) : [[], null];
+    return { url, method, ...answer, answers, help };
   },
 
   render(answer, { query }) {

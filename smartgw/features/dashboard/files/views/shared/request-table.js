@@ -12,6 +12,7 @@ import {
   emptyState,
   html,
   nothing,
+  notice,
   table,
   time,
 } from "../../ui/index.js";
@@ -26,6 +27,7 @@ import { inlineMarkdown, loadHelp } from "./help.js";
 const APP_ADVICE = {
   app_error: "The response came from the app. Search the app's log for the request ID.",
   app_refused: "The response came from the app. Search the app's log for the request ID.",
+  rule_refused: "No host received the request. Review the app's rules and access settings.",
   slow: "Search the app's log for the request ID, or add hosts if the app is overloaded.",
 };
 
@@ -53,7 +55,7 @@ function advice(request, reason) {
  * @param {RecentRequest} request
  * @param {Reason | undefined} reason
  */
-function facts(request, reason) {
+export function requestFacts(request, reason) {
   return details([
     ["Response", html`${requestBadge(request)} <code>${request.reason}</code>`],
     ["What happened", request.message],
@@ -64,11 +66,30 @@ function facts(request, reason) {
     ["Client", request.client_ip],
     ["Caller", request.caller],
     ["App", request.app_id && appLink(request.app_id)],
+    ["Route", request.route],
+    ["Upstream", request.upstream],
     ["Host", request.host_id && hostLink(request.host_id, request.cluster)],
     ["Gateway", request.gateway],
     ["Forwarded from", request.from_cluster],
     ["Attempts", request.attempts > 1 && request.attempts],
   ]);
+}
+
+/**
+ * A verdict for another route would say nothing about the request.
+ * @param {RecentRequest} request
+ * @param {any} current The explanation of its URL, without its query and headers.
+ */
+function currentHandling({ route }, current) {
+  const isModel = current.steps.some((/** @type {any} */ { step }) => step === "model");
+  const other = current.route?.name ?? (current.reason === "no_route" ? "" : route);
+  if (!route || isModel || other === route) return explanation(current);
+  const now = other ? `takes route ${other}` : "has no route";
+  return notice(
+    "info",
+    `Without the request's query and headers, which are not recorded, this URL ${now}. ` +
+      `Either route ${route} depends on them, or the rules have changed.`,
+  );
 }
 
 /** @param {RecentRequest} request */
@@ -86,8 +107,8 @@ async function openRequest(request) {
   dialog({
     title: humanize(request.reason),
     wide: true,
-    body: html`${facts(request, help.errors[request.reason])}
-    ${current ? html`<h3>${heading}</h3>${explanation(current)}` : nothing}`,
+    body: html`${requestFacts(request, help.errors[request.reason])}
+    ${current ? html`<h3>${heading}</h3>${currentHandling(request, current)}` : nothing}`,
     command: current ? command("explain", url, ...options) : undefined,
   });
 }

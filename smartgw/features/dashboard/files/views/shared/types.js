@@ -117,6 +117,8 @@
  * @property {string | null} app_id
  * @property {string | null} host_id
  * @property {string | null} cluster
+ * @property {string | null} route
+ * @property {string | null} upstream
  * @property {string | null} from_cluster
  * @property {string | null} gateway
  * @property {number} attempts
