@@ -392,16 +392,11 @@ def _no_host_detail(exchange: Exchange, plan: RetryPlan, *, peer_replied: bool) 
     The detail is empty unless that attempt was at the app's owner, and the owner itself found that
     it has no host. An attempt at a peer that has left the cluster list fails in the same way.
     """
-    attempt = plan.attempt
-    view = exchange.view
-    pinned_owner = None if exchange.target is None else exchange.target.config.owner
-    if attempt is None or view is None:
+    attempt, view, target = plan.attempt, exchange.view, exchange.target
+    if attempt is None or view is None or target is None:
         return ""
-    # An app's record can name its owner. With affinity on, the directory assigns one to the rest.
-    app_has_owner = pinned_owner is not None or view.affinity
-    if not app_has_owner:
+    pinned = target.config.owner  # without affinity, only a pinned app has an owner
+    owner = view.owner(target.app_id, pinned) if view.affinity else pinned
+    if owner != attempt.cluster or not (peer_replied or attempt.target is AttemptTarget.LOCAL):
         return ""
-    cluster_confirmed = peer_replied or attempt.target is AttemptTarget.LOCAL
-    if not cluster_confirmed or view.owner(exchange.app_id, pinned_owner) != attempt.cluster:
-        return ""
-    return f"cluster {attempt.cluster} owns this app and has no healthy host for it"
+    return f"cluster {owner} owns this app and has no healthy host for it"

@@ -502,44 +502,30 @@ class Explanation:
     def _skips(self, exchange: Exchange, target: VirtualHost) -> bool:
         """Return whether a request would look for an upstream's hosts here, and find none."""
         where = self._place(exchange, target)
-        return not (where.peer or where.refusal or target.hosts or self._sibling_attempts(target))
+        return not (where.peer or where.refusal or self._attempts_here(target))
 
     def _plan(self, exchange: Exchange, vhost: VirtualHost, where: Place) -> None:
         """List the hosts and clusters that would be tried in turn if each one failed."""
-        proxy, now = self._proxy, self._now
-        view = proxy.targets.view
+        view, owner = self._proxy.targets.view, where.peer
         attempts: list[dict[str, Any]] = self._result["attempts"]
-        local = self._local_attempt(vhost)
-        here = self._sibling_attempts(vhost) or ([local] if vhost.hosts else [])
-        local = here[0] if here else local
-        owner = where.peer
+        here = self._attempts_here(vhost)
         if exchange.deployed is not None:
             attempts += self._model_attempts(exchange.deployed)
         elif not view.peers or vhost.external:
             attempts += here
         else:
-            plan = new_plan(exchange, vhost, view, proxy.chooser.failover.isolated_copy())
+            plan = new_plan(exchange, vhost, view, self._proxy.chooser.failover.isolated_copy())
             if owner is None:
-                plan.after_local(exchange.response_deadline, attempted=bool(vhost.hosts))
-                attempts += here
+                plan.after_local(exchange.response_deadline, attempted=bool(here))
             else:
-                first_attempt = plan.to_owner(
-                    owner, exchange.response_deadline, now, local=bool(here)
-                )
-                if first_attempt is not None:
-                    attempts.append(
-                        self._describe_attempt(first_attempt.target, first_attempt.cluster, local)
-                    )
-            outcome = AttemptOutcome.REFUSED if attempts else AttemptOutcome.NOTHING
-            while plan.attempt is not None and plan.next_action(outcome) is NextAction.NEXT:
-                plan.end(outcome, now, responded=False)
-                next_attempt = plan.next(now)
-                if next_attempt is None:
+                plan.to_owner(owner, exchange.response_deadline, self._now, local=bool(here))
+            while (attempt := plan.attempt) is not None:
+                is_local = attempt.target is AttemptTarget.LOCAL
+                attempts += here if is_local else [self._attempt(attempt.target, attempt.cluster)]
+                plan.end(AttemptOutcome.REFUSED, self._now, responded=False)
+                may_go_on = plan.next_action(AttemptOutcome.REFUSED) is NextAction.NEXT
+                if not may_go_on or plan.next(self._now) is None:
                     break
-                attempts.append(
-                    self._describe_attempt(next_attempt.target, next_attempt.cluster, local)
-                )
-                outcome = AttemptOutcome.REFUSED
         owned = f"{owner or 'this cluster'} serves the app"
         ownership = "any cluster may serve it" if where is ANYWHERE else owned
         self._recorder.step("plan", ownership if view.peers else "single cluster")
@@ -580,15 +566,13 @@ class Explanation:
                     target = vhost.for_deployment(deployed.deployment_id)
                 else:
                     target = vhost.for_upstream(deployed.provider)
-                local = self._local_attempt(target, deployed.skipped)
-                siblings = self._sibling_attempts(target, deployed.deployment_id)
-                candidates += siblings or ([local] if local["hosts"] else [])
+                candidates += self._attempts_here(target, deployed.deployment_id, deployed.skipped)
             if deployed.remote:
                 peers = targets.chooser.failover.isolated_copy().order(
                     targets.view, deployed.app_id
                 )
                 candidates += [
-                    self._describe_attempt(AttemptTarget.PEER, cluster, {})
+                    self._attempt(AttemptTarget.PEER, cluster)
                     for cluster in peers
                     if cluster not in deployed.skipped
                 ]
@@ -612,25 +596,19 @@ class Explanation:
         self._result["sticky"] = {"host_id": host_id, "reason": reason}
         self._recorder.step("keep", f"{host_id or 'any host'}: {reason}")
 
-    def _sibling_attempts(self, target: VirtualHost, deployment: str = "") -> list[dict[str, Any]]:
-        """Return the attempt at a sibling that takes the place of the local hosts, if any."""
-        targets = self._proxy.targets
-        if targets.peers is None or not all(
-            targets.pools.pool_for(host).is_cut_off() for host in target.hosts
+    def _attempts_here(
+        self, vhost: VirtualHost, deployment: str = "", skipped: frozenset[str] = frozenset()
+    ) -> list[dict[str, Any]]:
+        """Return the attempt at the local hosts, or at a sibling that takes their place, if any."""
+        targets, cluster = self._proxy.targets, self._proxy.cluster
+        if (
+            targets.peers is not None
+            and all(targets.pools.pool_for(host).is_cut_off() for host in vhost.hosts)
+            and targets.peers.sibling_pool(vhost, deployment) is not None
         ):
-            return []
-        if targets.peers.sibling_pool(target, deployment) is None:
-            return []
-        attempt = self._describe_attempt(AttemptTarget.PEER, self._proxy.cluster, {})
-        return [{**attempt, "role": "sibling"}]
-
-    def _local_attempt(
-        self, vhost: VirtualHost, skipped: frozenset[str] = frozenset()
-    ) -> dict[str, Any]:
+            return [self._attempt(AttemptTarget.PEER, cluster) | {"role": "sibling"}]
         candidates = [host for host in vhost.hosts if host.host_id not in skipped]
-        pools = (
-            (host, self._proxy.targets.pools.pool_for(host)) for host in candidates[:MAX_HOSTS]
-        )
+        pools = ((host, targets.pools.pool_for(host)) for host in candidates[:MAX_HOSTS])
         hosts = [
             {
                 "host_id": host.host_id,
@@ -649,8 +627,8 @@ class Explanation:
             for host, described in zip(candidates, hosts, strict=False):
                 if host.url is None:
                     described.update(address="", outstanding=0, error="")
-        attempt = self._describe_attempt(AttemptTarget.LOCAL, self._proxy.cluster, {"hosts": hosts})
-        return {**attempt, "hosts_total": len(candidates)}
+        attempt = self._attempt(AttemptTarget.LOCAL, cluster)
+        return [attempt | {"hosts": hosts, "hosts_total": len(candidates)}] if hosts else []
 
     def _address_refusal(self, host: HostEntry) -> str:
         """Return why the IP address in an upstream URL is not allowed, or an empty string.
@@ -669,16 +647,11 @@ class Explanation:
             return f"{Proof.ADDRESS_REFUSED.value}: {error.reason}"
         return ""
 
-    def _describe_attempt(
-        self, role: AttemptTarget, cluster: str, local: dict[str, Any]
-    ) -> dict[str, Any]:
-        if role is AttemptTarget.LOCAL:
-            return {"role": "local", "cluster": cluster, "circuit_open": False, **local}
-        circuit_open = cluster in self._proxy.chooser.failover.open_circuits()
+    def _attempt(self, role: AttemptTarget, cluster: str) -> dict[str, Any]:
         return {
             "role": role.name.lower(),
             "cluster": cluster,
-            "circuit_open": circuit_open,
+            "circuit_open": cluster in self._proxy.chooser.failover.open_circuits(),
             "hosts": [],
             "hosts_total": None,
         }

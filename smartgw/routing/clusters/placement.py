@@ -33,9 +33,9 @@ class Place:
     def __init__(
         self, peer: str | None = None, refusal: Reason | None = None, detail: str = ""
     ) -> None:
-        self.peer: Final = peer
-        self.refusal: Final = refusal
-        self.detail: Final = detail
+        self.peer = peer
+        self.refusal = refusal
+        self.detail = detail
 
 
 HERE: Final = Place()
@@ -116,8 +116,8 @@ def place(
         return ANYWHERE
     if not view.peers or token is not None or only_here:
         return HERE
-    if owner is None and view.affinity:
-        owner = view.owner(app_id)
+    if owner is None and (clusters := view.clusters) is not None and clusters.affinity:
+        owner = clusters.owner(app_id)
     return Place(owner) if owner is not None and owner in view.peers else HERE
 
 
