@@ -267,7 +267,8 @@ class JetStreamStore:
                 "effect": f"Apps are served from the last known state{age_note}, and changes are "
                 "rejected.",
                 "next": "Check that most NATS servers are up and have free disk space, and read "
-                "their logs. Restart a server that has space but still rejects writes.",
+                "their logs. If one has reached its max_file_store, raise that. Restart a server "
+                "that has space but still rejects writes.",
             }
             yield Finding(CHANGES_BLOCKED, details)
         elif self._is_dropping_batches():
