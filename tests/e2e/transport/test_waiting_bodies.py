@@ -10,10 +10,13 @@ from tests.support.clients.raw_http import Downstream
 from tests.support.gateways.gateway import Cluster, Gateway, MakeHost, wait_until
 from tests.support.processes.resources import metrics
 
-_MEMORY_MIB = 256
+_MEMORY_MIB = 384
+"""An address may hold a quarter of this. With the 136 MiB of an idle gateway, that must stay well
+below 80%, where the process closes connections for lack of memory.
+"""
 _BODY = bytes(262_144)
 _STREAMS = 3
-_CONNECTIONS = 300
+_CONNECTIONS = 340
 """Enough for bodies that would fill the memory."""
 
 
@@ -67,10 +70,11 @@ def test_only_the_largest_holder_loses_its_excess(cluster: Cluster, make_host: M
             client.streams[number] for client in flood for number in begin_uploads(client, _STREAMS)
         ]
         refused = [stream for stream in streams if stream.status]
-        assert len(streams) - len(refused) >= 200
+        assert len(streams) - len(refused) >= 300
         assert {stream.status for stream in refused} == {503}
         assert {stream.header("x-smartgw-request-sent") for stream in refused} == {"none"}
-        assert all("client_buffers" in stream.header("proxy-status") for stream in refused)
+        causes = {stream.header("proxy-status") for stream in refused}
+        assert all("client_buffers" in cause for cause in causes), causes
         assert gateway.request(other.hostname).status == 200
         assert "Memory usage is near the limit" not in gateway.log()
 
