@@ -24,7 +24,7 @@ _PATTERN_RULES: Final = {
 }
 """The patterns of values that people type. Programs copy the others from a response."""
 
-OPTIONAL: Final = object()
+OPTIONAL: Final = sentinel("OPTIONAL")
 """Marks a field that is omitted while it has its default value.
 
 Mark every field that you add to an existing kind, so that stored records remain readable and

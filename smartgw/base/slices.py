@@ -6,8 +6,8 @@ import json
 import time
 from bisect import insort
 from collections import defaultdict
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator
-from itertools import islice
+from collections.abc import AsyncIterator, Callable, Iterable
+from itertools import batched
 from typing import Any, Final
 
 _SLICE_SECONDS: Final = 0.000_05
@@ -36,16 +36,18 @@ async def run(work: Iterable[object]) -> None:
 async def select[T](rows: Iterable[T], predicate: Callable[[T], object]) -> list[T]:
     """Return the rows that satisfy a cheap predicate."""
     selected: list[T] = []
-    async for batch in sliced(_batches(rows, 32)):
+    async for batch in sliced(batched(rows, 32, strict=False)):
         selected += filter(predicate, batch)
     return selected
 
 
 async def sort[T](rows: Iterable[T], key: Callable[[T], Any]) -> list[T]:
     """Return the rows in ascending order."""
-    runs = [sorted(batch, key=key) async for batch in sliced(_batches(rows, _RUN_LENGTH))]
+    runs = [
+        sorted(batch, key=key) async for batch in sliced(batched(rows, _RUN_LENGTH, strict=False))
+    ]
     ordered: list[T] = []
-    async for batch in sliced(_batches(heapq.merge(*runs, key=key), 32)):
+    async for batch in sliced(batched(heapq.merge(*runs, key=key), 32, strict=False)):
         ordered += batch
     return ordered
 
@@ -55,7 +57,7 @@ async def rank[T](
 ) -> list[T]:
     """Sort rows stably by a key with few distinct values. Rows whose key is None come last."""
     groups: defaultdict[Any, list[T]] = defaultdict(list)
-    async for batch in sliced(_batches(rows, 32)):
+    async for batch in sliced(batched(rows, 32, strict=False)):
         for row in batch:
             groups[key(row)].append(row)
     last = groups.pop(None, [])
@@ -73,7 +75,10 @@ async def to_json(document: object) -> str:
     # Other tasks run meanwhile, so work on copies of the containers.
     for name, value in [*document.items()]:
         if _is_long_list(value):
-            rows = [_encode(batch)[1:-1] async for batch in sliced(_batches([*value], _JSON_ROWS))]
+            rows = [
+                _encode(batch)[1:-1]
+                async for batch in sliced(batched([*value], _JSON_ROWS, strict=False))
+            ]
             fields.append(f"{_encode(str(name))}:[{','.join(rows)}]")
         else:
             fields.append(_encode({name: value})[1:-1])
@@ -97,7 +102,7 @@ async def top_rows[T](
     `largest` sorts in descending order. None sorts last, and ties keep their order.
     """
     first, seen = _TopRows(column, limit, largest=largest), 0
-    async for batch in sliced(_batches(rows, 4)):
+    async for batch in sliced(batched(rows, 4, strict=False)):
         seen += len(batch)
         first.add(filter(predicate, batch))
     return first.rows(), first.seen, seen
@@ -135,9 +140,3 @@ class _TopRows[T]:
     def rows(self) -> list[T]:
         """Return the top rows in order."""
         return [row for _, _, row in (reversed(self._entries) if self._largest else self._entries)]
-
-
-def _batches[T](rows: Iterable[T], size: int) -> Iterator[list[T]]:
-    remaining = iter(rows)
-    while batch := list(islice(remaining, size)):
-        yield batch

@@ -47,7 +47,7 @@ LONG_TIMEOUT = 120.0
 """Timeout in seconds for non-JSON bodies. A zone with 100,000 records takes 10 s to parse."""
 MAX_RESPONSE_BYTES = 512 << 20
 LIST_PAGE_SIZE = 1000
-OMITTED = object()
+OMITTED = sentinel("OMITTED")
 """In an update, leaves a field's value to the gateway."""
 UPDATE_ATTEMPTS = 10
 MAX_CONCURRENT = 8

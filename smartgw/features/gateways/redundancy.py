@@ -2,7 +2,6 @@
 
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping
-from types import MappingProxyType
 
 from smartgw.control.health.heartbeat import gateway_subject
 from smartgw.control.health.problems import outage_key
@@ -21,7 +20,7 @@ from smartgw_hosts.shell import shell
 QUORUM = Subject(SubjectKind.NATS, "quorum")
 type Targets = Mapping[str, str | None]
 """The lost clusters, and for each the cluster that has standbys for most of its apps, if any."""
-_NO_TARGETS: Targets = MappingProxyType({})
+_NO_TARGETS: Targets = frozendict()
 _MACHINES = {1: "one machine", 2: "two machines"}
 
 
