@@ -23,8 +23,6 @@ from smartgw.client.tables import (
     status_cell,
 )
 from smartgw.telemetry.installation_health import (
-    are_all_ready,
-    has_critical,
     lacks_gateways,
 )
 
@@ -34,7 +32,6 @@ if TYPE_CHECKING:
         HealthSummary,
         ListedHost,
         ListedProblem,
-        ProblemList,
         Ready,
         StatusView,
     )
@@ -96,27 +93,11 @@ def _show_for_tenant(endpoint: ApiEndpoint, args: argparse.Namespace) -> int:
     """Show the problems of a tenant's apps, which is all that its token may know."""
     listed = ApiClient(endpoint).get("/api/v3/problems")
     apps = _apps_table(endpoint) if args.apps else ()
-    summary = _summary_of(listed)
+    summary = listed["summary"]
     is_healthy = summary["healthy"]
     lines = (*_summary(listed["problems"], summary), *apps)
     print_result(args, {"healthy": is_healthy, **listed}, lines)
     return 0 if is_healthy else 1
-
-
-def _summary_of(listed: ProblemList | Report) -> HealthSummary:
-    """Return the summary of a list of problems. During an upgrade, the gateway may send none."""
-    if "healthy" in listed.get("summary", ()):
-        return listed["summary"]
-    return {
-        "state": "ok",
-        "message": "No problems.",
-        "apps": [],
-        "app_count": 0,
-        "more_apps": False,
-        "restarted_at": None,
-        "problem_count": 0,
-        "healthy": not has_critical(listed["problems"]),
-    }
 
 
 def _summary(problems: Sequence[ListedProblem], summary: HealthSummary) -> Iterator[str]:
@@ -139,16 +120,6 @@ def _summary(problems: Sequence[ListedProblem], summary: HealthSummary) -> Itera
             yield f"  ... and {more:,} more (smartgw apps lists all)"
     elif not lines or summary["state"] == "unknown":
         yield summary["message"]
-
-
-def _is_healthy(results: Sequence[Mapping[str, Any]], overview: GatewayList) -> bool:
-    """Return the selected gateway's verdict, provided that every query was answered."""
-    if any("error" in gateway for gateway in results):
-        return False
-    if "healthy" in overview:
-        return bool(overview["healthy"])
-    report = cast(Report, results[0])
-    return are_all_ready(report["status"], overview) and _summary_of(report)["healthy"]
 
 
 def _show(selected: ApiEndpoint, args: argparse.Namespace) -> int:
@@ -180,7 +151,7 @@ def _show(selected: ApiEndpoint, args: argparse.Namespace) -> int:
     if overview["gateways"] and (args.gateways or args.hosts or args.json):
         relayed, _ = installation.relayed_endpoints(selected, overview, every_gateway=args.gateways)
         results += client.query_gateways(relayed, details)
-    is_healthy = _is_healthy(results, overview)
+    is_healthy = not any("error" in gateway for gateway in results) and bool(overview["healthy"])
     if args.json:
         document = {"healthy": is_healthy, "gateways": results, "installation": overview}
         print(json.dumps(document), flush=True)
@@ -222,7 +193,7 @@ def _lines(
         if (failed_count or is_short_of_gateways) and not active:
             yield "Some gateways are not ready. The others report no problems."
         else:
-            yield from _summary(active, _summary_of(reports[0]))
+            yield from _summary(active, reports[0]["summary"])
         clusters = installation.cluster_rows(overview, active)
         yield from ("", *table([installation.CLUSTER_COLUMNS, *clusters]))
         if args.gateways or is_short_of_gateways or subjects & {"gateway", "redis"}:

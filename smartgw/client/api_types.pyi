@@ -955,7 +955,6 @@ class KeysInUse(TypedDict):
     listed_keys: dict[str, list[str]]
     drain_timeout: float
     hosts_behind: list[str]
-    has_chain: bool
     encryption_keys: list[str]
     reencrypted: bool
     state_saved: bool

@@ -13,7 +13,6 @@ if TYPE_CHECKING:
         ListedProblem,
         ProblemReference,
         StatusView,
-        UnroutedHost,
     )
 
 type Host = "ListedHost | HostDetail"
@@ -105,7 +104,7 @@ def hosts_table(hosts: Sequence[Host], total: int, max_rows: int | None = None) 
         rows.append(
             (
                 host["host_id"],
-                shown_state(host),
+                host["condition"],
                 "-" if host.get("avoided") else age,  # the age is that of the state `healthy`
                 address,
                 ", ".join(host["apps"]) or "-",
@@ -117,14 +116,9 @@ def hosts_table(hosts: Sequence[Host], total: int, max_rows: int | None = None) 
         yield f"... and {total - len(rows) + 1} more (--json shows all)"
 
 
-def shown_state(host: Host | UnroutedHost) -> str:
-    """Return a host's condition. A host that an older gateway describes has only a state."""
-    return str(host.get("condition") or host["state"])
-
-
 def _attention_order(host: Host) -> tuple[bool, bool, str]:
     """Sort unhealthy hosts first, and stopped containers and revoked hosts last."""
-    state = shown_state(host)
+    state = host["condition"]
     is_container = "." in host["host_id"]  # AGENT.NAME; the ID of an enrolled host has no dot
     is_over = state == "revoked" or (state == "stopped" and is_container)
     return is_over, state == "healthy", host["host_id"]

@@ -6,7 +6,7 @@ from urllib.parse import urlencode
 
 from smartgw.client.client import ApiClient
 from smartgw.client.output import print_error, table, with_label
-from smartgw.client.tables import AVOIDED, shown_state
+from smartgw.client.tables import AVOIDED
 
 if TYPE_CHECKING:
     from smartgw.client.api_types import (
@@ -71,7 +71,7 @@ def traffic_lines(traffic: AppReport, name_width: int) -> Iterator[str]:
         (
             host["host_id"],
             host["cluster"],
-            shown_state(host),
+            host["condition"],
             f"{host['stats']['requests']:,}",
             f"{host['stats']['failed']:,}",
             milliseconds(host["stats"]["p50_ms"]),

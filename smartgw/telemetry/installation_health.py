@@ -1,9 +1,6 @@
-"""Decides whether an installation is healthy, from the JSON values of the API.
+"""Decides whether an installation is healthy, from the JSON values of the API."""
 
-Gateways return the verdict. The CLI applies these rules only for a gateway of version 0.1.0.
-"""
-
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import Any
 
 type Overview = Mapping[str, Any]
@@ -35,13 +32,6 @@ def lacks_gateways(overview: Overview) -> bool:
     return any(
         gateways and sum(entry["state"] == "ready" for entry in gateways) < total
         for gateways, total in by_cluster(overview).values()
-    )
-
-
-def has_critical(problems: Sequence[Mapping[str, Any]]) -> bool:
-    """Return whether an unresolved problem is critical."""
-    return any(
-        problem["severity"] == "critical" and problem["resolved_at"] is None for problem in problems
     )
 
 

@@ -8,7 +8,6 @@
 import asyncio
 import logging
 import os
-import signal
 import sys
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
@@ -30,7 +29,6 @@ from smartgw_hosts.sidecar.upstream import AppPool
 
 _POLL_SECONDS: Final = 0.01
 _RETIRE_SECONDS: Final = 5.0
-_NOTICE_SECONDS: Final = 2.0
 """How long a tunneled process takes to learn from a gateway that it has been replaced."""
 
 _log = logging.getLogger("smartgw.host")
@@ -126,18 +124,12 @@ class Takeover:
         _log.info("took over from process %d", self._old_pid)
 
     async def _retire_predecessor(self) -> None:
-        if self._old is not None:
+        if self._old_pid:
             system.send_retire_signal(self._old_pid)
             with suppress(TimeoutError):
                 async with asyncio.timeout(_RETIRE_SECONDS):
                     while self._old_pid in self._others():  # noqa: ASYNC110 - it is another process
                         await asyncio.sleep(_POLL_SECONDS)
-        elif self._old_pid:
-            # An unlisted process, such as one of version 0.1.0, may not know that signal. It also
-            # lets slow requests finish if a gateway has told it that it is replaced.
-            if self._own.listen_port is None:
-                await asyncio.sleep(_NOTICE_SECONDS)
-            os.kill(self._old_pid, signal.SIGTERM)
 
     async def wait_until_replaced(self) -> None:
         await self._is_replaced.wait()

@@ -151,11 +151,6 @@ class ChangeLog:
         """Add a change whose encoding has `size` bytes, unless it is already known."""
         if self.has(change_id := change.id):
             return
-        if not change.summary:  # a gateway of version 0.1.0 has reported it
-            is_step = change.action.startswith("rollout.") and change.subject.startswith("r-")
-            rollout = change.subject.split()[0].removesuffix(":")[:256] if is_step else ""
-            change = change.model_copy(update={"rollout": rollout})
-            change = change.model_copy(update={"summary": summarize(change, {})})
         self._ids.add(change_id)
         insort(self._changes, (size, change), key=lambda entry: entry[1].time)
         self._size += size

@@ -6,7 +6,7 @@ that the previous key has not signed.
 """
 
 import shlex
-from collections.abc import Container, Iterator
+from collections.abc import Iterator
 from dataclasses import replace
 from itertools import islice
 from typing import Final
@@ -24,12 +24,9 @@ MAX_HOSTS: Final = 500
 _MAX_FINDINGS: Final = 20
 
 
-def with_locked_out(
-    state: ConfigState, cluster: Cluster, among: Container[str] | None = None
-) -> Cluster:
-    """Return the cluster with its invited hosts locked out: all of them, or those in `among`."""
-    invited = {host_id for token in _tokens(state, cluster) for host_id, _ in token.hosts}
-    hosts = sorted(host_id for host_id in invited if among is None or host_id in among)
+def with_locked_out(state: ConfigState, cluster: Cluster) -> Cluster:
+    """Return the cluster with its invited hosts locked out."""
+    hosts = sorted({host_id for token in _tokens(state, cluster) for host_id, _ in token.hosts})
     return replace(cluster, locked_out=tuple(hosts[:MAX_HOSTS]))
 
 

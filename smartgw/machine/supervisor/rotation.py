@@ -70,12 +70,9 @@ class RotationStep(Step):
         now = time.monotonic()
         offered_for = now - self._offered_since.setdefault(rotation.new_key, now)
         hosts = in_use["hosts_behind"]
-        has_chain = in_use.get("has_chain", False)
-        if not hosts or not waits_for_hosts(rotation, offered_for=offered_for, has_chain=has_chain):
+        if not hosts or not waits_for_hosts(rotation, offered_for=offered_for):
             return None
         advice = f"waiting for at most {HOST_WAIT_SECONDS:.0f} s"
-        if not has_chain and not rotation.urgent:
-            advice = "start them, or finish upgrading the gateways so that they can catch up later"
         return f"hosts lack the new key: {name_some(hosts)} ({advice})"
 
     def _drain_obstacle(

@@ -141,44 +141,6 @@ async def test_json_holds_every_host(endpoint: str, capsys: pytest.CaptureFixtur
 
 
 @pytest.mark.parametrize(
-    ("change", "is_healthy"),
-    [
-        ({}, True),
-        ({"severity": "critical"}, False),
-        ({"severity": "critical", "resolved_at": 1.0}, True),
-        ({"ready": False}, False),
-        ({"states": ["ready", "ready", "not_ready"]}, False),
-        ({"states": ["ready", "ready", "stopped"]}, False),  # its NATS server is already back
-        ({"down": ["gw-3"]}, False),
-    ],
-)
-def test_the_verdict_for_a_gateway_that_gives_none(
-    change: dict[str, Any], is_healthy: bool
-) -> None:
-    facts: dict[str, Any] = {"severity": "warning", "resolved_at": None, "ready": True, "down": []}
-    facts |= change
-    report = {
-        "problems": [{"severity": facts["severity"], "resolved_at": facts["resolved_at"]}],
-        "status": {
-            "readiness": {"ready": facts["ready"]},
-            "machines": {"total": 3, "down": facts["down"]},
-        },
-    }
-    gateways = [
-        {"cluster": "east", "state": state, "remote": False, "stats": None}
-        for state in facts.get("states", ["ready"] * 3)
-    ]
-    overview = {"connected": True, "clusters": [], "gateways": gateways}
-    assert status._is_healthy([report], overview) == is_healthy
-    assert status._is_healthy([report], overview | {"healthy": not is_healthy}) != is_healthy
-
-
-def test_a_gateway_of_the_first_release_sends_no_summary() -> None:
-    overview = {"connected": True, "clusters": [], "gateways": []}
-    assert next(status._lines([{"problems": []}], overview, 0, parse())) == "No problems."
-
-
-@pytest.mark.parametrize(
     ("silent", "begins"), [(0, "Nothing is wrong."), (1, "Some gateways are not")]
 )
 def test_an_unresponsive_gateway_is_not_reported_as_healthy(silent: int, begins: str) -> None:

@@ -63,18 +63,14 @@ def test_the_retired_key_is_kept_until_the_saved_state_no_longer_needs_it(
         assert (retired.exists(), is_ready) == (needed, not needed)
 
 
-@pytest.mark.parametrize(
-    ("urgent", "has_chain", "switches"),
-    [(False, True, True), (True, True, True), (True, False, True), (False, False, False)],
-)
-def test_an_offline_host_delays_the_switch_only_briefly_if_it_can_catch_up(
-    monkeypatch: pytest.MonkeyPatch, urgent: bool, has_chain: bool, switches: bool
+@pytest.mark.parametrize("urgent", [False, True])
+def test_an_offline_host_delays_the_switch_only_briefly(
+    monkeypatch: pytest.MonkeyPatch, urgent: bool
 ) -> None:
     rotation = Rotation(key="cluster-key", cluster="east", phase="add", urgent=urgent)
     in_use = {
         "listed_keys": {"east": ["old", "new"]},
         "hosts_behind": ["laptop"],
-        "has_chain": has_chain,
     }
     machine = Mock(record=Mock(state="active", cluster="east"))
     machine.membership.rotating = [rotation]
@@ -87,4 +83,4 @@ def test_an_offline_host_delays_the_switch_only_briefly_if_it_can_catch_up(
     for now in (0, 29, 30):
         clock.monotonic.return_value = now
         is_ready = asyncio.run(step.reconcile(machine)) == progress_line(rotation, None)
-        assert is_ready == (switches and now == 30)
+        assert is_ready == (now == 30)

@@ -72,7 +72,6 @@ class KeysInUse(Model):
     listed_keys: dict[str, list[str]] = Field(description="Each cluster's keys in the directory.")
     drain_timeout: float = Field(description="The value of `processes.drain_timeout`.")
     hosts_behind: list[str] = Field(description="The first 1,000 hosts that lack a listed key.")
-    has_chain: bool = Field(description="Whether those hosts can catch up after the switch.")
     encryption_keys: list[str] = Field(description="The key IDs, beginning with the primary key.")
     reencrypted: bool = Field(description="Whether all secrets use the primary key.")
     state_saved: bool = Field(

@@ -62,15 +62,13 @@ def after_removal(membership: Membership, machine: Machine) -> StateChange:
     )
 
 
-def waits_for_hosts(rotation: Rotation, *, offered_for: float, has_chain: bool) -> bool:
+def waits_for_hosts(rotation: Rotation, *, offered_for: float) -> bool:
     """Return whether the phase `add` still waits for hosts that lack the new key.
 
     Args:
         offered_for: Seconds for which this machine has offered the new key.
-        has_chain: Whether hosts can catch up later. They cannot while an older gateway runs.
     """
-    would_lock_out = not has_chain and not rotation.urgent
-    return not rotation.forced and (would_lock_out or offered_for < HOST_WAIT_SECONDS)
+    return not rotation.forced and offered_for < HOST_WAIT_SECONDS
 
 
 def with_successor(chain: KeyChain, old: Identity, new: PublicKey) -> KeyChain:

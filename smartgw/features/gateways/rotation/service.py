@@ -10,14 +10,10 @@ from typing import Any, Final
 from smartgw.control.context import Context
 from smartgw.control.health.problems import ROTATION_UNFINISHED
 from smartgw.features.certificates.feature import CertificatesFeature
-from smartgw.features.gateways.locked_out import with_locked_out
 from smartgw.features.gateways.membership import Membership
 from smartgw.features.gateways.records import (
     INSTALLATION_KEY,
-    KEY_CHAINS,
     ROTATIONS,
-    Cluster,
-    KeyChain,
     Rotation,
     key_chain_of,
 )
@@ -83,7 +79,6 @@ class RotationService:
             },
             "drain_timeout": self._context.settings.processes.drain_timeout,
             "hosts_behind": list(islice(self._host_keys.hosts_behind(), _MAX_HOSTS)),
-            "has_chain": self._can_store_chain(),
             "encryption_keys": list(self.reencryption.key_ids),
             "reencrypted": self.reencryption.is_complete,
             # This comes last, so that it covers the state that the other fields describe.
@@ -135,23 +130,10 @@ class RotationService:
                 # Only a cluster's own gateways have its old key, and know its hosts.
                 if cluster.id != self._context.settings.cluster:
                     return {}
-                for_late_hosts = self._for_late_hosts(state, cluster, record)
-                return {key_of(for_late_hosts): for_late_hosts, **change}
+                # The chain lets hosts that are offline now follow the switch later.
+                old = self._host_keys.identity
+                assert old is not None, "every machine has a cluster key"
+                new = PublicKey.parse(record.new_key)
+                chain = plan.with_successor(key_chain_of(state, cluster.id), old, new)
+                return {key_of(chain): chain, **change}
         return change
-
-    def _for_late_hosts(
-        self, state: ConfigState, cluster: Cluster, rotation: Rotation
-    ) -> KeyChain | Cluster:
-        """Return the record that lets hosts follow a key switch later, or else lists them."""
-        old = self._host_keys.identity
-        assert old is not None, "every machine has a cluster key"
-        if not self._can_store_chain():
-            return with_locked_out(state, cluster, set(self._host_keys.hosts_behind()))
-        chain = key_chain_of(state, cluster.id)
-        return plan.with_successor(chain, old, PublicKey.parse(rotation.new_key))
-
-    def _can_store_chain(self) -> bool:
-        """Return False during an upgrade, if a running gateway could not read a key chain."""
-        peers = self._context.heartbeat.state_peers()
-        running = (report for report, is_current in peers if is_current and not report.tenants)
-        return all(KEY_CHAINS.prefix in report.reads for report in running)

@@ -10,7 +10,7 @@ from smartgw.client.client import ApiClient, action, select_gateway
 from smartgw.client.errors import CommandError
 from smartgw.client.output import duration, print_result, with_label
 from smartgw.client.parser import Command, argument
-from smartgw.client.tables import AVOIDED, hosts_table, shown_state
+from smartgw.client.tables import AVOIDED, hosts_table
 from smartgw.client.traffic import failed_requests, failed_requests_table, warn_about_coverage
 from smartgw.features.hosts.cli.drain import HOST_ACTIONS
 from smartgw.features.hosts.registry.records import HostState
@@ -49,8 +49,8 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _has_state(host: ListedHost, state: str | None) -> bool:
-    is_stopped = shown_state(host) == "stopped"  # it is one kind of unhealthy host
-    return state in (None, shown_state(host)) or (is_stopped and state == host["state"])
+    is_stopped = host["condition"] == "stopped"  # it is one kind of unhealthy host
+    return state in (None, host["condition"]) or (is_stopped and state == host["state"])
 
 
 def _with_details(api: ApiClient, host: ListedHost) -> dict[str, Any]:
@@ -102,7 +102,7 @@ def _detail_lines(hosts: Sequence[Mapping[str, Any]]) -> Iterator[str]:
                     yield from with_label(f"{'tunnel':<16} ", _format_tunnel(tunnel))
                 continue
             if name == "state":
-                value = shown_state(cast("ListedHost", host))
+                value = cast("ListedHost", host)["condition"]
             if name == "avoided":
                 value = [f"{item['app_id']}: {item['message']}" for item in value]
             if name == "refused_apps":

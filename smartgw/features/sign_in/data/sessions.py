@@ -293,7 +293,6 @@ class Sessions(Extension):
             expires=code.session_end,
             signed_in=code.signed_in,
             lifetime=code.lifetime,
-            renewed=int(now) if code.account else 0,
             key_id=code.key_id,
             realm=code.realm,
             audience=code.audience,

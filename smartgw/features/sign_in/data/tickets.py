@@ -65,8 +65,6 @@ class Ticket:
         account: the `account_id` of a visitor who has entered a password.
         signed_in: when the visitor was identified, in Unix milliseconds.
         lifetime: how many seconds after `signed_in` the session ends.
-        renewed: when an app's cookie for a password session was issued, in Unix seconds. During
-            an upgrade, gateways of version 0.1.0 reject a cookie without it.
         user, email, groups: the visitor. `email` is empty unless it is verified.
         has_groups, groups_omitted: whether the provider sent any group, or said that it left them
             out. These only explain a denial.
@@ -92,7 +90,6 @@ class Ticket:
     account: str = ""
     signed_in: int = 0
     lifetime: int = SESSION_SECONDS
-    renewed: int = 0
     user: str = ""
     email: str = ""
     groups: list[str] = field(default_factory=list)
@@ -159,7 +156,9 @@ class Tickets:
             fields = json.loads(self._encryptor.open(self._record(purpose), text))
         except DecryptionError:
             return None
-        ticket = Ticket(**fields, key_id=sealed_by(text))
+        # A browser can still have a cookie with a field that another version wrote.
+        known = {name: fields[name] for name in fields.keys() & Ticket.__dataclass_fields__}
+        ticket = Ticket(**known, key_id=sealed_by(text))
         # A ticket that lasts longer comes from a gateway whose clock was wrong.
         latest = now + max(ticket.lifetime, ATTEMPT_SECONDS) + _MAX_CLOCK_DIFFERENCE
         return ticket if now - grace < ticket.expires <= latest else None

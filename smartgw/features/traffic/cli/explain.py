@@ -26,7 +26,7 @@ from smartgw.client.errors import CommandError
 from smartgw.client.output import print_result, table, width, with_label
 from smartgw.client.parser import Command, argument
 from smartgw.client.suggest import nearest
-from smartgw.client.tables import hosts_table, problem_lines, shown_state
+from smartgw.client.tables import hosts_table, problem_lines
 
 if TYPE_CHECKING:
     from smartgw.client.api_types import (
@@ -273,7 +273,7 @@ def _text(explanation: RouteExplanation) -> Iterator[str]:
             if (more := (attempt["hosts_total"] or 0) - len(attempt["hosts"])) > 0:
                 yield f"             ... and {more} more"
     for host in explanation["unrouted"]:
-        yield f"  skipped    {host['host_id']} is {shown_state(host)}: {host['reason']}"
+        yield f"  skipped    {host['host_id']} is {host['condition']}: {host['reason']}"
     if cors := explanation["cors"]:
         permission = "may" if cors["allowed"] else "may not"
         yield f"  cors       origin {cors['origin']} {permission} read the response"
@@ -383,7 +383,7 @@ def _describe_id(results: Sequence[Mapping[str, Any]], text: str) -> Iterator[st
             missing = "; ".join(ready["missing"])
             yield f"{name} is {'ready' if ready['ready'] else f'not ready: {missing}'}"
         if host := gateway["host"]:
-            yield f"{name}: host {text} is {shown_state(host)}: {host['reason']}"
+            yield f"{name}: host {text} is {host['condition']}: {host['reason']}"
             yield from hosts_table([host], 1)
 
 

@@ -383,7 +383,6 @@ def test_a_process_that_cannot_start_leaves_the_old_one_and_its_unit(
 
 
 def test_a_process_that_is_not_listed_is_replaced_too(site: Site) -> None:
-    """Version 0.1.0 does not list its process."""
     pid = site.manager.pid
     (site.service.directory / f"process-{pid}").unlink()
     with site.traffic() as results:

@@ -133,7 +133,6 @@ def test_locked_out_hosts_are_grouped_by_the_invitation_that_they_need() -> None
         "a, b": "smartgw invite host --app shop --cluster east",
         "ci-1": "smartgw invite host --app 'ci-*' --cluster east --prefix ci-",
     }
-    assert locked_out.with_locked_out(state, cluster, {"b", "revoked"}).locked_out == ("b",)
 
 
 def test_the_locked_out_hosts_always_fit_in_their_record() -> None:

@@ -1,6 +1,6 @@
 """Which gateways accept a ticket, and for how long."""
 
-from dataclasses import replace
+from dataclasses import asdict, dataclass, replace
 
 from smartgw.base.encryption import Encryptor
 from smartgw.features.credentials.settings import OidcConfig
@@ -41,3 +41,14 @@ def test_invalid_tickets() -> None:
     for length in range(len(sealed)):
         for suffix in ("", "\xff", "\udc80"):
             assert own.open(Purpose.CODE, sealed[:length] + suffix, now=0) is None
+
+
+def test_a_field_that_another_version_wrote_is_ignored() -> None:
+    """The cookies of version 0.2.0 have this one."""
+
+    @dataclass(frozen=True)
+    class OtherTicket(Ticket):
+        renewed: int = 1
+
+    sealed = tickets("key").seal(Purpose.SESSION, OtherTicket(**asdict(TICKET)))
+    assert tickets("key").open(Purpose.SESSION, sealed, now=0) == TICKET
