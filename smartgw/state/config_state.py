@@ -509,10 +509,6 @@ class Draft:
         """Return the draft's current entry for a key."""
         return self._records.get(key)
 
-    def claimants(self, name: str) -> tuple[str, ...]:
-        """Return the keys of the records that claim a name, starting with the holder."""
-        return _as_tuple(self._claims.get(name))
-
     def _put(self, key: str, old: Entry | None, new: Entry | None) -> None:
         if old is None and new is None:
             return

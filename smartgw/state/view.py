@@ -132,10 +132,6 @@ class StateCache:
         """Return the latest entry for a key, or None."""
         return (self.state.records.get if self._draft is None else self._draft.stored)(key)
 
-    def claimants(self, name: str) -> tuple[str, ...]:
-        """Return the keys of the records that claim a name, starting with the holder."""
-        return (self.state if self._draft is None else self._draft).claimants(name)
-
     async def wait_until_applied(self, revision: int, timeout: float | None = None) -> None:
         """Wait until the write at `revision` is applied locally, or `timeout` seconds have passed.
 

@@ -56,11 +56,7 @@ def expand(
     document = document or b"{}"
     names = sorted(map(str, filter(None, {app_policy, *policy_names(document)})))
     contents = {name: content_of(name) for name in names}
-    inputs = (
-        document,
-        (app_policy or "").encode(),
-        *(each or b"" for each in contents.values()),
-    )
+    inputs = [document, (app_policy or "").encode(), *(contents[name] or b"" for name in names)]
     return _EXPANDED.get(inputs, lambda: _expand(document, app_policy, contents), len)
 
 
