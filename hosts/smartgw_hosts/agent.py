@@ -32,6 +32,7 @@ from smartgw_hosts.protocol.identity import Identity, PublicKey
 from smartgw_hosts.protocol.ids import check_app_ids, check_cluster_id, check_id
 from smartgw_hosts.protocol.messages import MessageKind
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
+from smartgw_hosts.shell import shell
 from smartgw_hosts.signals import LeaveOnSignal
 from smartgw_hosts.system import state_directory
 from smartgw_hosts.tasks import Tasks
@@ -529,7 +530,8 @@ class HostAgent:
                 return self.nats.last_error or "it has no NATS credentials yet", ""
             address = self._description.address
             return (
-                f"check that gateways can connect to {address}: smartgw hosts show {self._host_id}",
+                f"check that gateways can connect to {address}: "
+                f"{shell(t'smartgw hosts show {self._host_id}')}",
                 "",
             )
         return diagnose_missing_challenges(

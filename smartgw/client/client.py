@@ -7,7 +7,6 @@ import os
 import random
 import re
 import secrets
-import shlex
 import socket
 import ssl
 import sys
@@ -35,6 +34,7 @@ from smartgw.client.suggest import did_you_mean
 from smartgw.client.terminal import confirm
 from smartgw_hosts import system
 from smartgw_hosts.protocol.addresses import split_url
+from smartgw_hosts.shell import shell
 from smartgw_hosts.verified_tls import verified_tls
 
 if TYPE_CHECKING:
@@ -353,8 +353,7 @@ def _send_once(
     if answer.status == 401 and endpoint.context:
         raise CommandError(
             f"{endpoint.address} rejected the token, which may be expired or revoked; log in again "
-            f"with: smartgw login {shlex.quote(endpoint.address)} --name "
-            f"{shlex.quote(endpoint.context)}"
+            f"with: {shell(t'smartgw login {endpoint.address} --name {endpoint.context}')}"
         )
     if answer.status != 401 or endpoint.token is not None:
         return answer, None

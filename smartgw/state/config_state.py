@@ -373,7 +373,7 @@ class FullSync:
         return key not in self.seen and (self.replace or stored.revision <= self.floor)
 
 
-Affected = Callable[[ConfigState, Set[str]], Iterable[str]]
+type Affected = Callable[[ConfigState, Set[str]], Iterable[str]]
 """Given the final state and the recorded causes, returns the names to mark.
 See `Draft.mark_later`.
 """

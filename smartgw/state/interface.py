@@ -22,7 +22,7 @@ type ChangeHook[T] = Callable[[ConfigState, StateChange, Intent], T]
 """A step in deciding on a change, which is given the state before it."""
 type PreparationStep = Callable[[], Awaitable[None]]
 """Computes in a thread what the checks and the review of a change will need, and caches it."""
-RecordVersions = Mapping[str, tuple[Record | None, Record | None]]
+type RecordVersions = Mapping[str, tuple[Record | None, Record | None]]
 """The records of a change before and after it, by key."""
 
 

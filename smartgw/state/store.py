@@ -60,6 +60,7 @@ from smartgw.state.watcher import BucketFollower, WatchInterrupted, bucket_lost
 from smartgw.state.writer import CONFLICT_RETRY_DELAY, BucketWriter, WriteProgress
 from smartgw.telemetry.problem import Finding
 from smartgw_hosts.nats_client.client import NatsClient, NatsUnavailable
+from smartgw_hosts.shell import shell
 from smartgw_hosts.tasks import wait_at_most
 
 CHANGE_TIMEOUT: Final = 8.0
@@ -303,8 +304,9 @@ class JetStreamStore:
                 "what": "The shared state",
                 "why": f"is replicated on {bucket.replicas} NATS servers instead of "
                 f"{self._replicas}",
-                "next": "On a gateway's machine: smartgw debug buckets set --replicas "
-                f"{self._replicas}",
+                "next": shell(
+                    t"On a gateway's machine: smartgw debug buckets set --replicas {self._replicas}"
+                ),
             }
             yield Finding(NATS_DEGRADED, details)
 

@@ -588,7 +588,7 @@ class StreamTransport:
         self._stream.resume_reading()
 
 
-Pairs = tuple[tuple[bytes, bytes], ...]
+type Pairs = tuple[tuple[bytes, bytes], ...]
 """Headers as name-value pairs."""
 _FLOOD_ERROR_CODES: Final = (ENHANCE_YOUR_CALM, INTERNAL_ERROR)
 """Error codes with which the library closes a connection flooded by empty frames or resets."""

@@ -51,7 +51,7 @@ _TIMEOUT: Final = 2.0
 continues and the line is written later.
 """
 
-_Lines = Sequence[Mapping[str, Any]]
+type _Lines = Sequence[Mapping[str, Any]]
 _log = logging.getLogger(__name__)
 
 

@@ -211,7 +211,7 @@ MIN_RELOAD_SECONDS = 10.0
 """The minimum interval between reloads triggered by unknown key ids, which anyone can send."""
 FETCH_SECONDS = 5.0
 
-Clock = Callable[[], float]
+type Clock = Callable[[], float]
 
 
 class IssuerKeys:

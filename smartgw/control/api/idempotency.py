@@ -63,7 +63,7 @@ _STORE_ATTEMPTS: Final = 30
 _KEY: Final = re.compile(rf"[ -~]{{1,{MAX_KEY_LENGTH}}}")
 _UNAVAILABLE: Final = (NatsUnavailable, JetStreamError)
 
-Write = Callable[[], Awaitable[Reply | web.StreamResponse]]
+type Write = Callable[[], Awaitable[Reply | web.StreamResponse]]
 
 _log = logging.getLogger(__name__)
 

@@ -247,8 +247,8 @@ class Reply:
     headers: Mapping[str, str] = field(default_factory=dict)
 
 
-OperationHandler = Callable[[ApiRequest], Awaitable[Reply | web.StreamResponse]]
-BoundOperation = tuple[Operation, OperationHandler]
+type OperationHandler = Callable[[ApiRequest], Awaitable[Reply | web.StreamResponse]]
+type BoundOperation = tuple[Operation, OperationHandler]
 
 
 def _models(handler: Callable[..., object]) -> dict[str, Any]:

@@ -75,8 +75,8 @@ _STATE_NOT_LOADED: Final = (
 )
 RecordSerializer = Callable[[ConfigState, Any], Mapping[str, Any]]
 """Returns the JSON of a record, without `etag` and `updated_at`."""
-PointerLookup = Callable[[str], str]
-RecordBuilder = Callable[[Record | None], Record]
+type PointerLookup = Callable[[str], str]
+type RecordBuilder = Callable[[Record | None], Record]
 """Builds the new record from the current record, or from None. May raise ApiError."""
 
 DELETED: Final = ResponseSpec(204, "Deleted.")

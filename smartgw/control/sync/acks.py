@@ -19,7 +19,7 @@ from smartgw.state.kinds import describe_key, kind_at, kind_of, readable_formats
 from smartgw.state.problems import BUCKET_LOST
 from smartgw.state.store import JetStreamStore
 
-Reports = Iterable[tuple[GatewayReport, bool]]
+type Reports = Iterable[tuple[GatewayReport, bool]]
 """The last report of each gateway that shares the state, and whether it is up to date."""
 _PROBLEM_DELAY_SECONDS: Final = 5.0
 """How much later than its cause a problem may seem to begin, by another machine's clock."""

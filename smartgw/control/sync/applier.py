@@ -37,6 +37,7 @@ from smartgw.telemetry.problem import Finding, Severity
 from smartgw_hosts.keyfile import KeyFileError
 from smartgw_hosts.protocol.identity import Identity
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
+from smartgw_hosts.shell import shell
 from smartgw_hosts.tasks import Tasks, wait_at_most
 
 _FILE_FORMAT: Final = SignedFormat(
@@ -331,8 +332,10 @@ class ChangeApplier:
                 "why": f"{settings.gateway} rejected generation {generation}: it cannot decrypt a "
                 "secret (locked_secret).",
                 "effect": "On this gateway, requests to apps that use the secret get 503.",
-                "next": "Give the gateways of all clusters the same encryption.key_file. "
-                f"To undo the change: smartgw rollback {generation}",
+                "next": shell(
+                    t"Give the gateways of all clusters the same encryption.key_file. To undo the "
+                    t"change: smartgw rollback {generation}"
+                ),
             }
             yield Finding(CHANGE_NOT_APPLIED, facts, severity=Severity.CRITICAL)
         elif refused := [item for item in self._refusals.refused if item.former]:
@@ -348,7 +351,7 @@ class ChangeApplier:
                 "why": f"{settings.gateway} rejected generation {generation}: "
                 f"{refused[-1].reason}.",
                 "effect": _describe_effect(kept),
-                "next": f"{first_step} To undo the change: smartgw rollback {generation}",
+                "next": first_step + shell(t" To undo the change: smartgw rollback {generation}"),
             }
             is_outage = any(item.is_unavailable for item in kept)
             yield Finding(

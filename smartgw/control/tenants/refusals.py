@@ -4,6 +4,7 @@ from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.control.tenants.quotas import QUOTAS, Quota, exceeded_message
 from smartgw.control.tenants.records import Tenant
 from smartgw.state.interface import ChangeRefused, Intent
+from smartgw_hosts.shell import shell
 
 
 class QuotaExceeded(ChangeRefused):
@@ -41,8 +42,8 @@ def enforced_quotas(tenant: Tenant, intent: Intent) -> set[Quota]:
 def suspension_message(tenant: str) -> str:
     """Return the error message for a write by a suspended tenant."""
     return (
-        f'Tenant "{tenant}" is suspended, so its tokens cannot make changes. '
-        f"Ask the operator to run: smartgw tenants resume {tenant}"
+        f'Tenant "{tenant}" is suspended, so its tokens cannot make changes. Ask the operator to '
+        f"run: {shell(t'smartgw tenants resume {tenant}')}"
     )
 
 

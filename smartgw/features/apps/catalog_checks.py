@@ -27,8 +27,9 @@ from smartgw.routing.rules.egress import Networks
 from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.interface import ChangeRefused, Intent
 from smartgw_hosts.protocol.addresses import AddressRefused
+from smartgw_hosts.shell import shell
 
-AddressFilter = Callable[[UpstreamUrl, Iterable[str], Networks | None], object]
+type AddressFilter = Callable[[UpstreamUrl, Iterable[str], Networks | None], object]
 """Raises AddressRefused if a URL may use none of these addresses. See `Dialer.allowed`."""
 
 _UNUSABLE: Final = "unusable_catalog"
@@ -84,8 +85,8 @@ def _faults(allowed: AddressFilter, state: ConfigState, catalog: App) -> Iterato
         if secret is not None and state.record(secret_key(tenant, secret)) is None:
             # The name is omitted, because the user may have entered the key itself.
             message = (
-                f'the secret of deployment "{deployment.deployment_id}" of model "{model}" does '
-                f"not exist; run: smartgw secrets create NAME --tenant {tenant}"
+                f'the secret of deployment "{deployment.deployment_id}" of model "{model}" '
+                f"does not exist; run: {shell(t'smartgw secrets create NAME --tenant {tenant}')}"
             )
             yield "unknown_secret", message
         for url in () if deployment.provider is None else deployment.provider.upstream.urls:

@@ -6,7 +6,6 @@ shared state, so a write that fails to do so is rejected instead of separating t
 data.
 """
 
-import shlex
 from dataclasses import replace
 
 from smartgw.features.apps.records import App, app_key
@@ -16,6 +15,7 @@ from smartgw.state.effects import Effect
 from smartgw.state.interface import ChangeRefused, Intent
 from smartgw.state.kinds import Record
 from smartgw_hosts.protocol.ids import ANY_CLUSTER
+from smartgw_hosts.shell import shell
 
 
 class UnknownCluster(ChangeRefused):
@@ -105,8 +105,8 @@ def check_known(view: ClusterView, cluster: str) -> None:
 def move_command(app_id: str, owner: str | None) -> str:
     """Return the command that gives an app this `owner`. None removes the pin."""
     if owner is None:
-        return f"smartgw apps move {shlex.quote(app_id)} --unpin"
-    return f"smartgw apps move {shlex.quote(app_id)} --to {owner}"
+        return shell(t"smartgw apps move {app_id} --unpin")
+    return shell(t"smartgw apps move {app_id} --to {owner}")
 
 
 def owner_notice(app: App) -> Effect:

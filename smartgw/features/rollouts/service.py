@@ -219,7 +219,7 @@ def build_canary(rollout: Rollout, pinned: Pinned, after: ConfigState, share: in
     )
 
 
-RolloutEvents = Callable[[RolloutMachine, Rollout], None]
+type RolloutEvents = Callable[[RolloutMachine, Rollout], None]
 """A callback that feeds events to a rollout's state machine."""
 
 

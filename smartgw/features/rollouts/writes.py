@@ -50,6 +50,7 @@ from smartgw.routing.app_config import AppState
 from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.interface import ChangeRefused, Intent, NameTaken
 from smartgw.state.kinds import Record, claims_of, describe_key, key_of, kind_of
+from smartgw_hosts.shell import shell
 
 _RESERVED_FOR_PLATFORM: Final = 5
 
@@ -317,6 +318,6 @@ def _newly_referenced_apps(desired: ConfigState, change: StateChange) -> Iterato
 def _pinned_error(key: str, rollout_id: str) -> ChangeRefused:
     message = (
         f"{describe_key(key)}: pinned by rollout {rollout_id}; wait for it to finish, or run: "
-        f"smartgw rollouts abort {rollout_id}"
+        f"{shell(t'smartgw rollouts abort {rollout_id}')}"
     )
     return ChangeRefused("in_rollout", message, {"rollout": rollout_id})

@@ -33,6 +33,7 @@ from smartgw.proxy.plugins.registry import PLUGINS
 from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.interface import ChangeRefused, Intent
 from smartgw.state.kinds import describe_key, kind_of
+from smartgw_hosts.shell import shell
 
 _MAX_USERS_IN_MESSAGE = 5
 
@@ -196,7 +197,7 @@ def _check_rules(desired: ConfigState, name: str | None, key: str, document: byt
             )
     for secret in find_secret_references(document):
         if desired.record(secret_key(name, secret)) is None:
-            owner_flag = "--platform" if name is None else f"--tenant {name}"
-            hint = f"smartgw secrets create {secret} {owner_flag}"
+            owner_flag = t"--platform" if name is None else t"--tenant {name}"
+            hint = shell(t"smartgw secrets create {secret} {owner_flag}")
             message = f"{subject}: secret {secret} does not exist; run: {hint}"
             raise ChangeRefused("unknown_secret", message, {"secret": secret})

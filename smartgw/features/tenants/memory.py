@@ -5,7 +5,6 @@ each restart. The decisions use estimates, which neither traffic nor a leak can 
 """
 
 import heapq
-import shlex
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from typing import Final, NamedTuple
@@ -23,6 +22,7 @@ from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.interface import ChangeRefused, Intent
 from smartgw.state.kinds import Record, kind_for
 from smartgw.telemetry.problem import Finding
+from smartgw_hosts.shell import shell
 
 _WARNING_SHARE: Final = 0.7
 _FULL_SHARE: Final = 0.98
@@ -135,7 +135,7 @@ def size_finding(used: int, capacity: int, by_tenant: Mapping[str, int]) -> Find
     customers = [name for name in largest if name not in (NO_TENANT, DEFAULT_TENANT)]
     suspend = "."
     if customers:
-        suspend = f", or run: smartgw tenants suspend {shlex.quote(customers[0])}"
+        suspend = shell(t", or run: smartgw tenants suspend {customers[0]}")
     when = "are refused" if used >= _FULL_SHARE * capacity else "will be refused at the limit"
     facts = {
         "used": _size(used),

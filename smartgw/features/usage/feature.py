@@ -26,6 +26,7 @@ from smartgw.state.buckets import BucketKind
 from smartgw.state.config_state import ConfigState, StateDiff
 from smartgw.state.kinds import Record
 from smartgw.telemetry.problem import Finding
+lazy from smartgw.features.usage.uploader import UsageUploader
 
 _LAST_USAGE_POLLS: Final = 20
 _POLL_SECONDS: Final = 0.05
@@ -41,9 +42,6 @@ class UsageFeature(Feature):
         super().__init__(context)
         uploader = None
         if context.settings.state.sources:
-            # Imported late, because few gateways are remote.
-            from smartgw.features.usage.uploader import UsageUploader
-
             uploader = UsageUploader(context.settings)
         self.ledger = UsageLedger(
             context.settings,

@@ -31,7 +31,7 @@ _MAX_PAUSE_SECONDS: Final = 10.0
 _PROBLEM_SECONDS: Final = 30.0
 """How long a failure lasts before it is reported as a problem."""
 
-_Snapshot = dict[EventSource, dict[str, Observation]]
+type _Snapshot = dict[EventSource, dict[str, Observation]]
 """What one audience can see, by source and subject."""
 
 

@@ -4,7 +4,6 @@ import atexit
 import ctypes
 import json
 import os
-import shlex
 import subprocess
 import sys
 import time
@@ -30,6 +29,7 @@ from smartgw.features.hosts.kinds import TOKEN_KIND
 from smartgw.features.kinds import load_kinds
 from smartgw.state.settings import SETTINGS_KIND, SharedSettings
 from smartgw_hosts.files import write_atomic
+from smartgw_hosts.shell import shell
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -175,7 +175,7 @@ def finish(directory: MachineDirectory, source: Source, given_apps: set[str]) ->
     for app in sorted(source.local_apps - given_apps):
         print(
             f"The host of {app} ran on a lost machine. To serve the app from this machine, use: "
-            f"smartgw init --domain {source.installation.domain} --app {shlex.quote(app)}=URL",
+            f"{shell(t'smartgw init --domain {source.installation.domain} --app {app}=URL')}",
             file=sys.stderr,
         )
     for cluster in source.secrets:
@@ -183,7 +183,7 @@ def finish(directory: MachineDirectory, source: Source, given_apps: set[str]) ->
             print(
                 f"Cluster {cluster} has no machines, so this cluster owns its unpinned apps for "
                 "now. To bring it back, invite a gateway here and run: "
-                f"smartgw join TOKEN --cluster {cluster} --rebalance",
+                f"{shell(t'smartgw join TOKEN --cluster {cluster} --rebalance')}",
                 file=sys.stderr,
             )
     return source.credentials

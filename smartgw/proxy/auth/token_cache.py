@@ -41,7 +41,7 @@ STALE_AFTER_SECONDS: Final = 30.0
 FETCH_TIMEOUT_SECONDS: Final = 3.0
 _UNAVAILABLE: Final = CallerRefusal(Reason.ISSUER_UNAVAILABLE)
 
-AuthCallback = Callable[[Exchange, CallerRefusal | None], None]
+type AuthCallback = Callable[[Exchange, CallerRefusal | None], None]
 
 
 class IssuerSource(Protocol):

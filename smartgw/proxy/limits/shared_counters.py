@@ -386,7 +386,7 @@ class SharedCounters:
         self._flush()
 
 
-QueuedChecks = tuple[Sequence[Check], CheckCallback, object, float, str]
+type QueuedChecks = tuple[Sequence[Check], CheckCallback, object, float, str]
 """`(checks, callback, context, deadline, tenant)`. The deadline is in event loop time."""
 _checks_of: Callable[[QueuedChecks], Sequence[Check]] = itemgetter(0)
 _deadline_of: Callable[[QueuedChecks], float] = itemgetter(3)

@@ -84,7 +84,7 @@ class PeerReachability:
 _RESOLVE_INTERVAL = 60.0
 _TIMEOUT = 5.0
 
-Endpoints = frozenset[tuple[str, int]]
+type Endpoints = frozenset[tuple[str, int]]
 
 
 class GatewayResolver:

@@ -7,7 +7,6 @@ its digest, because plugin settings can contain secrets.
 import json
 import logging
 import secrets
-import shlex
 import time
 from collections.abc import Callable
 from dataclasses import asdict, replace
@@ -63,6 +62,7 @@ from smartgw.state.parts import ID_BYTES, ORPHAN_AGE_SECONDS, part_name, split_c
 from smartgw.state.tenant_queue import TenantExecutor
 from smartgw_hosts.cache import MIB, Cache
 from smartgw_hosts.protocol.strict_json import parse_object
+from smartgw_hosts.shell import shell
 
 _log = logging.getLogger(__name__)
 
@@ -464,7 +464,7 @@ def _check_apps(desired: ConfigState, app_id: str, rules: Rules) -> None:
         raise newer_version(f"app {app_id}")
     app = get_app(desired, app_id)
     if app is None:
-        message = f"app {app_id} is not registered; run `smartgw apps create {shlex.quote(app_id)}`"
+        message = f"app {app_id} is not registered; run `{shell(t'smartgw apps create {app_id}')}`"
         raise ApiError(404, "unknown_app", message)
     faults = []
     for name, upstream in rules.upstreams:

@@ -5,7 +5,6 @@ compare-and-swap that requires the ownership epoch which the step was decided on
 """
 
 import asyncio
-import shlex
 import time
 from collections.abc import Collection, Mapping
 from dataclasses import replace
@@ -43,6 +42,7 @@ from smartgw.routing.clusters.placement import DRAIN_SECONDS
 from smartgw.routing.clusters.view import Mode
 from smartgw.state.kinds import Record
 from smartgw_hosts.protocol.ids import ANY_CLUSTER
+from smartgw_hosts.shell import shell
 from smartgw_hosts.tasks import Tasks
 
 CONFIRM_SECONDS: Final = 3.0
@@ -54,7 +54,7 @@ _PATH: Final = "/api/v3/apps/{app_id}/move"
 _COUNT_HOSTS: Final = gateway_query("count_app_hosts", "app")
 """Counts the healthy hosts of an app."""
 
-Obstacles = Mapping[str, Obstacle]
+type Obstacles = Mapping[str, Obstacle]
 """The gateways that have not confirmed a step, by name."""
 
 
@@ -166,7 +166,7 @@ class MovesApi(Endpoints, tag="apps"):
                 409,
                 "move_in_progress",
                 f'app "{app.app_id}" is already moving to {app.moving_to}; finish that move, or '
-                f"cancel it with: smartgw apps move {shlex.quote(app.app_id)} --abort",
+                f"cancel it with: {shell(t'smartgw apps move {app.app_id} --abort')}",
             )
         if app.moving_to is None:
             await self._check_move(app, body)
@@ -223,8 +223,8 @@ class MovesApi(Endpoints, tag="apps"):
         await store_of(self._context).sync()
         app = get_app(store_of(self._context).state, app_id)
         message = (
-            f"app {app_id} is not registered; "
-            f"register it with: smartgw apps create {shlex.quote(app_id)}"
+            f"app {app_id} is not registered; register it with: "
+            f"{shell(t'smartgw apps create {app_id}')}"
         )
         missing = ApiError(404, "unknown_app", message)
         if app is None:

@@ -31,7 +31,7 @@ _POLL_SECONDS: Final = 0.02
 
 _log = logging.getLogger(__name__)
 
-ChallengeCheck = Callable[[str, str, str], Awaitable[str]]
+type ChallengeCheck = Callable[[str, str, str], Awaitable[str]]
 """Fetches a challenge, given a hostname, token and expected body. Returns an error or ""."""
 
 

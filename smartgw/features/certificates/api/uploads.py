@@ -1,7 +1,6 @@
 """The API operations that upload certificates and delete uploads."""
 
 import base64
-import shlex
 import time
 from collections.abc import Collection
 from dataclasses import replace
@@ -51,6 +50,7 @@ from smartgw.state.interface import Conflict
 from smartgw.state.kinds import Record
 from smartgw_certs.selection import Certificate
 from smartgw_hosts.protocol.ids import check_id
+from smartgw_hosts.shell import shell
 lazy from smartgw.features.certificates.data.records import CertificateRecord
 lazy from smartgw.features.certificates.data.trust import load_roots
 lazy from smartgw.features.certificates.supplied.checks import check_certificate, check_loadable
@@ -295,8 +295,7 @@ class CertificateUploads(Endpoints, tag="certificates"):
                 404,
                 "unknown_certificate",
                 f"{name} has no upload that can be deleted; replace a certificate that is in use "
-                f"with `smartgw certs renew {shlex.quote(name)}`, or remove a file from "
-                f"certs.files",
+                f"with `{shell(t'smartgw certs renew {name}')}`, or remove a file from certs.files",
             )
         await self._access.audit_change(
             call, "certificate.delete", name, before=_audit_summary(deleted)

@@ -1,7 +1,6 @@
 """The API that applies and rolls back multi-record changes."""
 
 import json
-import shlex
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
@@ -100,6 +99,7 @@ from smartgw.state.settings import SETTINGS
 from smartgw.state.tenant_queue import TenantExecutor
 from smartgw.transport.memory_limit import memory_limit
 from smartgw_hosts.protocol.enrollment import Enrollment
+from smartgw_hosts.shell import shell
 
 MAX_BYTES: Final = 8 << 20
 _ZONES_NOT_RESTORED: Final = (
@@ -534,7 +534,7 @@ class ApplyApi(Endpoints, tag="changes"):
                     watcher.check_soon(key)
                 advice.append(
                     f"{path_of(key)} is not served until it is verified; for the DNS records to "
-                    f"add, run: smartgw domains show {shlex.quote(claim.domain)}"
+                    f"add, run: {shell(t'smartgw domains show {claim.domain}')}"
                 )
         return advice
 

@@ -7,7 +7,6 @@ plugins, `policies/staff` or `policies/acme/staff`, and `settings` for the share
 
 import json
 import math
-import shlex
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
@@ -89,6 +88,7 @@ from smartgw_dns.zones.records import absolute, read_name
 from smartgw_dns.zones.zone import text_of
 from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.ids import check_app_id, check_id
+from smartgw_hosts.shell import shell
 
 Note = Annotated[
     str,
@@ -362,7 +362,7 @@ class ChangeDocument:
                 message = (
                     f"app {app_id} and its rules are not deleted, because a rollback keeps later "
                     "edits to its state, callers, exposure or owner; to delete it, run: "
-                    f"smartgw apps delete {shlex.quote(app_id)}"
+                    f"{shell(t'smartgw apps delete {app_id}')}"
                 )
                 intent.warn(desired, Effect(key, "ineffective", message))
             elif (app_id := app_of_rules_key(key)) is None:

@@ -41,7 +41,7 @@ _MAX_BATCH_BYTES: Final = 512 << 10
 """With their headers, the writes of a batch also fit into that buffer."""
 _POLL_INTERVAL: Final = 0.02
 
-Write = tuple[str, bytes, Mapping[str, str]]
+type Write = tuple[str, bytes, Mapping[str, str]]
 """A key, its value and the write's headers."""
 
 

@@ -43,7 +43,7 @@ _LENGTH: Final = struct.Struct(">I")
 _MORE: Final = sodium.crypto_secretstream_xchacha20poly1305_TAG_MESSAGE
 _FINAL: Final = sodium.crypto_secretstream_xchacha20poly1305_TAG_FINAL
 
-ReadKey = Encryptor | BackupKey
+type ReadKey = Encryptor | BackupKey
 
 
 class EnvelopeError(Exception):

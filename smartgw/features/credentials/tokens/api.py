@@ -1,7 +1,6 @@
 """API endpoints for API tokens."""
 
 import math
-import shlex
 import time
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
@@ -74,6 +73,7 @@ from smartgw.state.interface import Intent
 from smartgw.state.kinds import Credential, Record
 from smartgw.state.lookups import BY_CREATOR
 from smartgw_hosts.protocol.ids import check_app_id
+from smartgw_hosts.shell import shell
 
 MAX_TTL: Final = 3650 * 86_400
 MAX_APPS: Final = 100
@@ -304,7 +304,7 @@ def _check_can_revoke(state: ConfigState, caller: Caller, name: str) -> None:
         require_permission(caller.permissions, Permission.ADMIN)
 
 
-EndAppSessions = Callable[[ConfigState, str, float], StateChange]
+type EndAppSessions = Callable[[ConfigState, str, float], StateChange]
 """Plans to end the sessions in apps that a person has begun up to a Unix time."""
 
 
@@ -381,7 +381,7 @@ class TokensApi(Endpoints, tag="tokens"):
                     409,
                     "name_taken",
                     f"token {body.name} already exists; choose another name, or revoke it with: "
-                    f"smartgw tokens revoke {shlex.quote(body.name)}",
+                    f"{shell(t'smartgw tokens revoke {body.name}')}",
                     pointer="/name",
                 )
             if isinstance(existing, ApiToken) and any(
@@ -393,7 +393,7 @@ class TokensApi(Endpoints, tag="tokens"):
                     "name_taken",
                     f"token {body.name} has expired, but credentials that it created remain; "
                     "choose another name, or first revoke the unused ones and list the others "
-                    f"with: smartgw tokens revoke {shlex.quote(body.name)}",
+                    f"with: {shell(t'smartgw tokens revoke {body.name}')}",
                     pointer="/name",
                 )
             for tenant in (token.tenants or ("",)) if existing is None else ():

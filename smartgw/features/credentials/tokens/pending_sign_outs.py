@@ -29,7 +29,7 @@ from smartgw.state.interface import (
 FILE_NAME: Final = "sign-outs.json"
 _MAX_SESSIONS: Final = 1_000
 
-EndLinkSession = Callable[[ConfigState, LinkSession], StateChange]
+type EndLinkSession = Callable[[ConfigState, LinkSession], StateChange]
 """Plans to end the session of a sign-in link."""
 
 

@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import shlex
 from collections.abc import Awaitable, Callable
 from dataclasses import asdict, replace
 from math import ceil
@@ -62,6 +61,7 @@ from smartgw.state.kinds import Record, key_of
 from smartgw.state.lookups import BY_APP, BY_TENANT, Keys
 from smartgw.state.service import reserved_names
 from smartgw_dns.public_suffixes import is_public_suffix, registered_domain
+from smartgw_hosts.shell import shell
 lazy from smartgw.features.domains.service import DomainWatcher
 
 _MAX_EXPLAINED_CLAIMS: Final = 5
@@ -218,7 +218,7 @@ class Domains(Endpoints, tag="domains"):
             check_session(body, 0 if exists else watcher.claim_count(app_id))
         await store.sync()
         if get_app(store.state, app_id) is None:
-            create = f"smartgw apps create {shlex.quote(app_id)}"
+            create = shell(t"smartgw apps create {app_id}")
             message = f"app {app_id} is not registered; run `{create}`"
             raise ApiError(404, "unknown_app", message)
         if body.source is not None and await self._transfer(call, domain, body.source, app_id):

@@ -36,6 +36,7 @@ from smartgw.state.config_state import ConfigState, StateChange
 from smartgw.state.interface import ChangeRefused, Conflict, NameTaken, StateUnavailable
 from smartgw.state.lookups import BY_APP
 from smartgw_hosts.protocol.enrollment import Enrollment
+from smartgw_hosts.shell import shell
 from smartgw_hosts.tunnel.inventory import split_host_id
 
 
@@ -136,8 +137,8 @@ class PinApi(Endpoints, tag="apps"):
             if context.settings.apps == "registered" or was_deleted(state, app_id):
                 raise ChangeRefused(
                     "not_registered",
-                    f'App "{app_id}" is not registered. '
-                    f"Run: smartgw apps create APP --owner {body.cluster}",
+                    f'App "{app_id}" is not registered. Run: '
+                    f"{shell(t'smartgw apps create APP --owner {body.cluster}')}",
                 )
             return {app_key(app_id): App(app_id)}
 

@@ -121,7 +121,7 @@ def _without_scheme(address: str) -> str:
     return address.partition("://")[2]
 
 
-OnUpdate = Callable[[Sequence[HostRecord], Sequence[str]], None]
+type OnUpdate = Callable[[Sequence[HostRecord], Sequence[str]], None]
 
 
 class Discovery:

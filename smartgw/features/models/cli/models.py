@@ -4,7 +4,6 @@ import argparse
 import json
 import math
 import re
-import shlex
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from copy import deepcopy
@@ -32,6 +31,7 @@ from smartgw.features.apps.cli.options import BUDGET, CALLERS
 from smartgw.features.usage.cli.budgets import budget_lines
 from smartgw.routing.model_catalog import ANY_MODEL, ERROR_STATUSES, MAX_WEIGHT
 from smartgw_hosts.protocol.ids import check_id
+from smartgw_hosts.shell import shell
 
 if TYPE_CHECKING:
     from smartgw.client.api_types import (
@@ -97,7 +97,7 @@ def _check_protocol(args: argparse.Namespace, app: Fields) -> None:
     if app and app["protocol"] != "llm":
         raise CommandError(
             f"{args.app} is not an LLM app; use another name, or convert it: "
-            f"smartgw apps set {shlex.quote(args.app)} --protocol llm"
+            f"{shell(t'smartgw apps set {args.app} --protocol llm')}"
         )
 
 

@@ -81,6 +81,7 @@ from smartgw.state.interface import (
 )
 from smartgw.state.kinds import kind_at, kind_of, path_of
 from smartgw.state.tenant_queue import TenantExecutor
+from smartgw_hosts.shell import shell
 
 _MAX_STORED_KEYS: Final = 20
 """Maximum number of record keys stored in a rollout's head."""
@@ -505,7 +506,9 @@ def _summary(
     elif undone_by:
         reason += f"; change {undone_by} has undone the rest"
     elif rollout.stored_as and state.is_reverted:
-        reason += f"; to undo the rest of the change, run: smartgw rollback {rollout.stored_as}"
+        reason += shell(
+            t"; to undo the rest of the change, run: smartgw rollback {rollout.stored_as}"
+        )
     knows_author = all(map(call.can_access, rollout.author_tenants or (None,)))
     return {
         "id": rollout.id,

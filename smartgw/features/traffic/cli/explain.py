@@ -2,7 +2,6 @@
 
 import argparse
 import re
-import shlex
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from fnmatch import fnmatchcase
@@ -27,6 +26,7 @@ from smartgw.client.output import print_result, table, width, with_label
 from smartgw.client.parser import Command, argument
 from smartgw.client.suggest import nearest
 from smartgw.client.tables import hosts_table, problem_lines
+from smartgw_hosts.shell import shell
 
 if TYPE_CHECKING:
     from smartgw.client.api_types import (
@@ -369,8 +369,8 @@ def _describe_id(results: Sequence[Mapping[str, Any]], text: str) -> Iterator[st
     for _, request in requests[:1]:
         scheme = "http://" if request["reason"] == "https_required" else ""
         url = f"{scheme}{request['hostname']}{request['path']}"
-        method = shlex.quote(request["method"])
-        yield f"See what happens now: smartgw explain {shlex.quote(url)} --method {method}"
+        method = request["method"]
+        yield shell(t"See what happens now: smartgw explain {url} --method {method}")
         if request.get("route"):
             yield "Add its query and headers, such as cookies, which are not recorded."
     listed = next((gateway["listed"] for gateway in responses if gateway["listed"]), None)
