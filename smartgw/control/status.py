@@ -12,7 +12,7 @@ from smartgw.base.build import native
 from smartgw.base.os.resources import has_memory_to_compile
 from smartgw.control.health.capacity import exhaustion_findings
 from smartgw.control.health.compiled import compilation_findings, is_build_running
-from smartgw.control.health.problems import PYTHON_CHANGED, job_findings
+from smartgw.control.health.problems import JOB_FAILING, PYTHON_CHANGED
 from smartgw.control.health.redis_health import RedisHealth
 from smartgw.control.readiness import ReadinessTracker
 from smartgw.control.services import Services
@@ -58,7 +58,8 @@ class GatewayHealth:
         yield from context.nats.findings()
         yield from self._issuer_findings()
         yield from context.data_plane.findings()
-        yield from job_findings(failing_jobs())
+        for errors in failing_jobs():
+            yield Finding(JOB_FAILING, {"job": errors.job, "kind": errors.kind})
         yield from context.recovery.findings(time.time())
         yield from context.applier.findings()
         yield from self._redis.findings(counters, time.monotonic())

@@ -1,7 +1,5 @@
 """The problem types of the core, which belong to no feature."""
 
-from collections.abc import Iterable
-
 from smartgw.state.problems import (
     BUCKET_LOST,
     CHANGE_NOT_APPLIED,
@@ -13,7 +11,6 @@ from smartgw.state.problems import (
     STATE_STALE,
 )
 from smartgw.telemetry.problem import (
-    Finding,
     ProblemKey,
     ProblemType,
     Severity,
@@ -21,17 +18,11 @@ from smartgw.telemetry.problem import (
     SubjectKind,
     TenantText,
 )
-from smartgw_hosts.tasks import JobErrors
 
 
 def outage_key(cluster: str) -> ProblemKey:
     """Return the problem of an unreachable cluster, under which features show its effects."""
     return "cluster_unreachable", Subject(SubjectKind.CLUSTER, cluster)
-
-
-def job_findings(jobs: Iterable[JobErrors]) -> list[Finding]:
-    """Return the findings for a process's failing background jobs."""
-    return [Finding(JOB_FAILING, {"job": errors.job, "kind": errors.kind}) for errors in jobs]
 
 
 GATEWAY_OVERLOADED = ProblemType(

@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from functools import partial
 from typing import Any, cast
 
-from smartgw.control.health.problems import PROCESS_FAILING, job_findings
+from smartgw.control.health.problems import JOB_FAILING, PROCESS_FAILING
 from smartgw.control.workers.slot import Feed, LazyTable, PoolState, Retained, WorkerSlot
 from smartgw.proxy.explain import ExplainRequest
 from smartgw.proxy.worker.data_plane import LocalDataPlane, ProcessConfig
@@ -395,7 +395,8 @@ class WorkerPool(DataPlane):
             severity = None if serving else Severity.CRITICAL
             yield Finding(PROCESS_FAILING, facts, severity=severity)
         for slot in self.slots:
-            yield from job_findings(slot.report.failing_jobs)
+            for errors in slot.report.failing_jobs:
+                yield Finding(JOB_FAILING, {"job": errors.job, "kind": errors.kind})
 
     def full_processes(self) -> dict[int, Fullness]:
         return {slot.number: slot.report.fullness for slot in self.slots if slot.report.fullness}
