@@ -190,14 +190,24 @@ class KeyValue:
             return jetstream.parse_bucket_info(description)
 
     async def keys(self, pattern: str = ">") -> list[str] | None:
-        """Return the keys that match a subject pattern, or None if the bucket does not exist."""
+        """Return the keys that match a subject pattern, or None if the bucket does not exist.
+
+        Each key that exists throughout the call is listed once.
+        """
         prefix = jetstream.subject(self.name, "")
-        keys: list[str] = []
-        while page := await self.describe(subjects_filter=prefix + pattern, offset=len(keys)):
+        keys: dict[str, None] = {}
+        offset = 0
+        while page := await self.describe(subjects_filter=prefix + pattern, offset=offset):
             subjects = page.get("state", {}).get("subjects") or ()
-            keys += (subject.removeprefix(prefix) for subject in subjects)
-            if not subjects or len(keys) >= page.get("total", 0):
-                return keys
+            listed = dict.fromkeys(subject.removeprefix(prefix) for subject in subjects)
+            # A key that expires moves the later ones forward, so only an overlap rules out a gap.
+            if offset and keys.keys().isdisjoint(listed):
+                offset //= 2
+                continue
+            keys |= listed
+            if not listed or offset + len(listed) >= page.get("total", 0):
+                return list(keys)
+            offset += len(listed) - 1
         return None
 
     async def get(self, key: str) -> KeyValueEntry | None:
