@@ -26,6 +26,7 @@ from smartgw.control.tenants.records import DELETED_TENANTS, TENANTS, DeletedTen
 from smartgw.features.apps.deleted import DELETED_APPS, DeletedApp
 from smartgw.features.apps.queries import REASSIGNED, get_app
 from smartgw.features.apps.records import APPS
+from smartgw.features.tenants.deletion import credentials_of
 from smartgw.state.buckets import BucketKind
 from smartgw.state.config_state import ConfigState, StateDiff
 from smartgw.state.interface import StateStore, StateUnavailable
@@ -181,7 +182,8 @@ async def read_former_tenants(context: Context, names: Collection[str] | None) -
     for name in deletions.keys() | {*(names or ())}:
         if marker := state.stored(DeletedTenant(name).key):
             deletions.setdefault(name, set()).add(_rounded(marker.time))
-            if not state.find_keys(APPS, BY_TENANT, name):
+            # A tenant that was deleted while suspended keeps a record, so it can get a new token.
+            if not state.find_keys(APPS, BY_TENANT, name) and not credentials_of(state, name):
                 deletions[name].remove(max(deletions[name]))
     return FormerTenants(deletions)
 

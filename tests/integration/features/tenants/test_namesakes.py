@@ -184,6 +184,20 @@ async def test_a_new_tenant_is_neither_shown_nor_billed_the_usage_of_its_namesak
         await check(other)
 
 
+async def test_a_new_token_cannot_read_a_tenant_that_was_deleted_while_suspended():
+    query = "GET usage?group_by=tenant&tenant=acme"
+    async with in_process_gateway({}) as gateway:
+        await add_customer(gateway)
+        await gateway.ok("POST keys", {"tenant": "acme", "apps": ["shop"]})
+        await gateway.request("GET /", host=f"shop.{BASE_DOMAIN}")
+        await eventually(gateway, query, lambda body: body["usage"])
+        await gateway.ok("PATCH tenants/acme", {"suspended": True})
+        await delete_customer(gateway)
+        assert (await gateway.ok(query))["usage"], "the last invoice needs it"
+        token = (await gateway.ok("POST tokens", TOKEN))["token"]
+        assert (await gateway.call(query, token=token)).body["usage"] == []
+
+
 async def test_a_restarted_gateway_is_up_and_knows_the_age_of_its_problems(
     nats, tmp_path, monkeypatch
 ):
