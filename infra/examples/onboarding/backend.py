@@ -89,9 +89,9 @@ def list_all(resource: str, field: str, **filters: str) -> list[Any]:
         filters["cursor"] = page["next_cursor"]
 
 
-def require_customer(customer: str) -> None:
+def require_customer(customer: str) -> Any:
     """A list is just empty for an unknown tenant, and a token can be created for any name."""
-    call("GET", "tenants", customer)
+    return call("GET", "tenants", customer)
 
 
 def require_own(customer: str, app: Any) -> None:
@@ -198,7 +198,8 @@ def listen() -> None:
 
 
 def show(customer: str) -> None:
-    require_customer(customer)
+    if require_customer(customer)["suspended"]:
+        notify(customer, "the account is suspended or deleted")  # `delete` leaves it suspended
     for app in list_all("apps", "apps", tenant=customer):
         notify(customer, f"app {app['app_id']} is {app['status']['state']}")
     for domain in list_all("domains", "domains", tenant=customer):

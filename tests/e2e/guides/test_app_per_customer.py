@@ -109,8 +109,8 @@ def test_a_customer_from_the_first_day_to_the_last(operator: Operator) -> None:
     assert "c1002web" in operator.type("gw-1", "smartgw hosts")
     assert {operator.get(HOSTNAME) for _ in range(20)} == {"apps-2"}
     assert operator.get(DOMAIN) not in ("v2", "apps-2")
-    shown = operator.type("backend", "python3 backend.py show c1001 2>&1 || true")
-    assert "error" in shown
+    shown = operator.type("backend", "python3 backend.py show c1001")
+    assert "suspended or deleted" in shown
     assert "acme" not in shown
     assert_no_alert(operator)
 

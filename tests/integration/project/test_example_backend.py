@@ -56,3 +56,7 @@ async def test_a_command_changes_what_it_names_or_nothing(monkeypatch, capsys):
         (domain,) = (await gateway.ok("GET domains"))["domains"]
         assert (domain["domain"], domain["mapped"]) == ("shop.example.org", False)
         assert domain["labels"] == {"customer": "c1"}
+
+        await run("delete", "c1")
+        await run("show", "c1")
+        assert capsys.readouterr().out == "c1: the account is suspended or deleted\n"
