@@ -22,6 +22,7 @@ pytest_plugins = [
     "tests.support.plugins.skips",
     "tests.support.plugins.results",
     "tests.support.plugins.fixtures",
+    "tests.support.plugins.midnight",
     "tests.support.plugins.missing_programs",
     "tests.support.plugins.searches",
     "tests.support.plugins.timeouts",
