@@ -591,7 +591,7 @@ class ClientStream(UpstreamStream):
         relay, exchange = self._relay, self.exchange
         if relay is not None:
             (relay.pause_writing if blocked else relay.resume_writing)()
-        elif exchange is not None:
+        elif exchange is not None and self._refusal is None:  # a return keeps the client paused
             downstream = exchange.downstream
             (downstream.pause_reading if blocked else downstream.resume_reading)()
 

@@ -26,7 +26,7 @@ def begin_return(exchange: Exchange) -> bool:
         return False
     exchange.pending = None
     exchange.pending_size = 0
-    exchange.pause_request()
+    exchange.pause_request()  # until the retry, or the host might never catch up
     return True
 
 
@@ -37,7 +37,6 @@ def take_back(exchange: Exchange, payload: bytes) -> bool:
     """
     exchange.buffer_body(payload)
     if exchange.pending_size < exchange.received:
-        exchange.pause_request()
         if isinstance(exchange.downstream, TimedDownstream):
             exchange.downstream.limit_buffered()
         return False
