@@ -126,7 +126,7 @@ class AppConnection(asyncio.Protocol):
     """A connection to the app. It serves one client between `send_request` and `release`.
 
     Attributes:
-        reusable: whether the last response is complete, with no extra data.
+        reusable: whether the last response has ended after its request, with no extra data.
         idle_since: monotonic seconds.
     """
 
@@ -463,7 +463,8 @@ class AppConnection(asyncio.Protocol):
         assert self._client is not None
         assert self._body is not None
         self._is_answered = True
-        self.reusable = self._keep_alive and not self._input
+        # An app that has not waited for the body may take it for the start of the next request.
+        self.reusable = self._keep_alive and not self._input and not self._is_body_open
         self._client.on_end(self._body.trailers)
 
     def _fail(self, error: str, detail: str) -> None:

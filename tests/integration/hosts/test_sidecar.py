@@ -696,27 +696,21 @@ def test_a_collected_body_reaches_an_app_that_has_responded_early() -> None:
         assert received.get(timeout=WAIT_TIMEOUT) == size
 
 
-def test_response_before_the_request_is_complete() -> None:
-    """An app may respond early. Its connection is reused only if it read the full body."""
-
+@pytest.mark.parametrize("status", ["202 Accepted", "303 See Other"])
+def test_a_body_that_the_app_ignores_does_not_precede_the_next_request(status: str) -> None:
     def script(connection: Connection) -> None:
-        request = connection.head()
-        connection.reply(b"first")
-        connection.read_body(request)
-        connection.request()
-        connection.reply(b"second")
-        connection.request()
+        while True:
+            connection.reply(connection.head().method.encode(), status)
 
     with app_with_sidecar(script) as (app, running), running.connect() as client:
-        client.send(STREAMED_PUT + b"Content-Length: 4\r\n\r\nab")
-        assert client.read_response().body == b"first"
-        client.send(b"cd")
+        client.send(STREAMED_PUT + b"Content-Length: 4\r\n\r\nAB")
+        assert client.read_response().body == b"PUT"
+        client.send(b"CD")
         assert client.closed()
         with running.connect() as second:
             second.send(GET)
-            assert second.read_response().body == b"second"
-    assert app.requests[0].body == b"abcd"
-    assert app.accepted == 1
+            assert second.read_response().body == b"GET"
+    assert app.accepted == 2
 
 
 # --- upgrades
