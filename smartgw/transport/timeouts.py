@@ -252,6 +252,7 @@ class TimedDownstream(Downstream):
         if exchange.is_answered:
             # A body that is being dropped keeps its first deadline, because it might never end.
             if exchange.upstream is not None:
+                self._unsent = 0
                 self.deadline = self._timing.loop.time() + self._timing.timeouts.request_body
         elif exchange.status:
             # In a bidirectional stream, as in gRPC, data from either side resets the timeout.

@@ -268,9 +268,12 @@ def test_a_stopping_gateway_waits_until_the_app_has_the_body(cluster: Cluster, m
 
 @pytest.fixture(scope="module")
 def impatient(cluster: Cluster, tmp_path_factory) -> Iterator[tuple[Gateway, Path]]:
-    """A gateway that waits a second for a body, and its access log."""
+    """A gateway that waits only briefly for a body, and its access log.
+
+    The same timeout covers the wait for the early response, so it must allow for a busy machine.
+    """
     log = tmp_path_factory.mktemp("log") / "access.log"
-    gateway = cluster.gateway({"timeouts": {"request_body_idle": 1.0}, "log": {"access": str(log)}})
+    gateway = cluster.gateway({"timeouts": {"request_body_idle": 5.0}, "log": {"access": str(log)}})
     yield gateway, log
     gateway.stop()
 

@@ -225,6 +225,22 @@ def test_traffic_in_either_direction_keeps_an_exchange_alive() -> None:
     assert client.deadline == clock.now + 60
 
 
+def test_a_slow_app_may_fall_behind_an_answered_upload_more_than_once() -> None:
+    clock, handler = Clock(), Mock()
+    stubs = dict.fromkeys(TimedDownstream.__abstractmethods__, Mock(return_value=0))
+    timing = SimpleNamespace(loop=clock, timeouts=Timeouts(TimeoutsConfig()))
+    client = type("Client", (TimedDownstream,), stubs)(Mock(), handler, timing)
+    exchange = client.exchange = Mock(status=202, ended=False, is_answered=True)
+    exchange.upstream.unsent.return_value = 500_000
+    client.await_upload(exchange)
+    client.expire(client.deadline)
+    client.await_body(exchange)  # the app has caught up, and the client has refilled the buffers
+    client.expire(client.deadline)
+    handler.run.assert_not_called()
+    client.expire(client.deadline)
+    handler.run.assert_called_once_with(exchange, handler.end_upload)
+
+
 def test_a_tiny_timeout_does_not_cause_a_busy_loop() -> None:
     clock = Clock()
     item = Item(clock, clock.now + 0.0001)
