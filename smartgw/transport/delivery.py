@@ -67,14 +67,17 @@ class Delivery:
 class Outflow:
     """The large responses of one connection that have not reached the client yet."""
 
-    __slots__ = ("_deliveries", "_reached", "_transport", "_written", "is_closed")
+    __slots__ = ("_deliveries", "_reached", "_transport", "_written")
 
     def __init__(self, transport: BufferedWriter) -> None:
-        self.is_closed = False
-        self._transport = transport
+        self._transport: BufferedWriter | None = transport
         self._deliveries: list[Delivery] = []
         self._written = 0
         self._reached = 0
+
+    @property
+    def is_closed(self) -> bool:
+        return self._transport is None
 
     def track(self, queue: Callable[[], int] | None = None) -> Delivery:
         """Start to follow a response."""
@@ -84,21 +87,20 @@ class Outflow:
 
     def position(self) -> int:
         """Return the bytes that have been written to the connection, after encryption."""
-        if not self.is_closed:
+        if self._transport is not None:
             self._written = self._transport.get_extra_info(BYTES_WRITTEN)
         return self._written
 
     def close(self) -> None:
         """Measure for the last time. Call it in `connection_lost`, which still has the socket."""
         self._ask_kernel(is_closing=True)
-        self.is_closed = True
+        self._transport = None  # frees its buffers before the next report
 
     def measure(self) -> None:
         """Bring each response's `delivered` up to date."""
         for delivery in self._deliveries:
             delivery.note_flushed()
-        if not self.is_closed:
-            self._ask_kernel(is_closing=False)
+        self._ask_kernel(is_closing=False)
         missing = [
             max(0, min(each.end - self._reached, each.flushed - each.delivered))
             for each in self._deliveries
@@ -112,7 +114,7 @@ class Outflow:
         self._deliveries = [each for each in self._deliveries if not each.is_final]
 
     def _ask_kernel(self, *, is_closing: bool) -> None:
-        if self._deliveries and self._reached < self.position():
+        if self._transport is not None and self._deliveries and self._reached < self.position():
             delivered = delivered_bytes(self._transport, is_closing=is_closing)
             # Without TCP, as on a Unix socket, all that was written counts.
             self._reached = self._written if delivered is None else max(self._reached, delivered)
