@@ -354,6 +354,18 @@ def write_access_config(access: AppAccessConfig | None) -> dict[str, Any]:
     }
 
 
+def format_version(access: AppAccessConfig | None) -> int:
+    """Return the lowest version of an app's record that can hold this access config."""
+    if access is None or access.llm is None:
+        return 1
+    prices = [*_write_prices(access.llm).values()]
+    for deployments in () if access.catalog is None else access.catalog.models.values():
+        for deployment in deployments:
+            if isinstance(own := deployment.llm.get("prices"), dict):
+                prices += own.values()
+    return 2 if access.llm.tools or any("cache_write" in price for price in prices) else 1
+
+
 def write_budget(budget: UnitBudgets) -> dict[str, int | None]:
     """Serialize a budget in the format of `BudgetSpec`."""
     return {scope: getattr(budget, scope) for scope in BUDGET_SCOPES}
@@ -389,15 +401,19 @@ def _parse_llm(spec: LlmSpec | DeploymentLlmSpec) -> dict[str, Any]:
     return settings
 
 
-def _write_llm(llm: LlmConfig) -> dict[str, Any]:
-    """Omit unset fields, because a default that is written back would override a catalog."""
+def _write_prices(llm: LlmConfig) -> dict[str, dict[str, float]]:
     prices = {
         model: dict(zip(PriceSpec.model_fields, (n / _MILLIONTHS for n in amounts), strict=True))
         for model, *amounts in llm.prices
     }
     for price in prices.values():
         if price["cache_write"] == price["input"]:
-            del price["cache_write"]  # gateways of version 0.2 cannot read a record that has it
+            del price["cache_write"]  # see `format_version`
+    return prices
+
+
+def _write_llm(llm: LlmConfig) -> dict[str, Any]:
+    """Omit unset fields, because a default that is written back would override a catalog."""
     settings = {
         "output": llm.output,
         "cap": llm.cap,
@@ -409,7 +425,7 @@ def _write_llm(llm: LlmConfig) -> dict[str, Any]:
         "model": llm.model,
         "paths": dict(llm.paths),
         "tools": list(llm.tools),
-        "prices": prices,
+        "prices": _write_prices(llm),
     }
     return {name: value for name, value in settings.items() if name in llm.explicit}
 

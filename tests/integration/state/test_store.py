@@ -193,7 +193,7 @@ async def test_unreadable_records_are_preserved(gateways: StoreGroup) -> None:
     """Control plane: a record that this version cannot read is skipped without a crash."""
     gateway = await gateways.add()
     await gateway.store.write(SHOP)
-    await gateways.put(app_key("new"), b'{"v":2,"label":"mine"}')
+    await gateways.put(app_key("new"), b'{"v":99,"label":"mine"}')
     await gateways.put(app_key("bad"), b"\xff")
     await gateways.put("zones.x", b"{}")
     await gateways.put("a", b"")

@@ -17,11 +17,6 @@ _ADDITIONS = (
         '    novelty: Annotated[bool, OPTIONAL, Writable(description="New.")] = False',
     ),
     (
-        "features/apps/kinds.py",
-        "        read=read_app,",
-        "        version=2, version_of=lambda app: 2 if app.novelty else 1,",
-    ),
-    (
         "features/apps/api/apps.py",
         "    plain_http: bool",
         "    novelty: bool = Field(examples=[False])",
@@ -29,6 +24,14 @@ _ADDITIONS = (
     ("proxy/plugins/registry.py", '    "compress": ', '    "novelty": CompressPlugin,'),
 )
 """A file, the start of one of its lines, and the line to insert before it."""
+_EDITS = (
+    *((name, anchor, f"{line}\n{anchor}") for name, anchor, line in _ADDITIONS),
+    (
+        "features/apps/kinds.py",
+        "version=2,\n        version_of=lambda app: ",
+        "version=3,\n        version_of=lambda app: 3 if app.novelty else ",
+    ),
+)
 
 
 def build_next_version(folder: Path) -> str:
@@ -43,11 +46,11 @@ def build_next_version(folder: Path) -> str:
     shutil.copytree(
         REPO / "smartgw", packages / "smartgw", ignore=shutil.ignore_patterns("*.so", "*.pyc.*")
     )
-    for name, anchor, line in _ADDITIONS:
+    for name, old, new in _EDITS:
         file = packages / "smartgw" / name
         source = file.read_text()
-        assert anchor in source, f"{name} has changed; update _ADDITIONS"
-        file.write_text(source.replace(anchor, f"{line}\n{anchor}", 1))
+        assert old in source, f"{name} has changed; update _EDITS"
+        file.write_text(source.replace(old, new, 1))
     return str(folder / "bin/python")
 
 

@@ -86,7 +86,7 @@ def writes(draw: st.DrawFn) -> list[KeyValueEntry]:
         )
         if kind == "host":
             record = Enrollment(app_id, KEY, "eu-1", ("*",))
-        value = {"gone": None, "newer": b'{"v":2}', "broken": b"x"}.get(kind, encode(record))
+        value = {"gone": None, "newer": b'{"v":99}', "broken": b"x"}.get(kind, encode(record))
         found.append(KeyValueEntry(key_of(record), value, revision, float(revision)))
     return found
 

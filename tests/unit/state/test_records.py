@@ -7,6 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from smartgw.base.reserved_names import default_label
+from smartgw.features.apps.access_config import read_access_config
 from smartgw.features.apps.records import App, app_key, register
 from smartgw.features.hosts.records import enrollment_key
 from smartgw.features.kinds import load_kinds
@@ -89,8 +90,8 @@ def encode_with(record: App | Enrollment, **overrides: object) -> bytes:
 @pytest.mark.parametrize(
     ("key", "value", "newer"),
     [
-        (app_key("shop"), encode_with(SHOP, v=2), True),
-        (app_key("shop"), encode_with(SHOP, v=2, more=1), True),
+        (app_key("shop"), encode_with(SHOP, v=99), True),
+        (app_key("shop"), encode_with(SHOP, v=99, more=1), True),
         (app_key("shop"), encode_with(SHOP, v=0), False),
         (app_key("shop"), encode_with(SHOP, v=True), False),
         (app_key("shop"), encode_with(SHOP, v=...), False),
@@ -176,3 +177,25 @@ def test_arbitrary_bytes_are_skipped(value: bytes) -> None:
     """An unreadable record never causes a crash."""
     with pytest.raises(UnreadableRecord):
         decode(app_key("shop"), value)
+
+
+def priced_catalog(**price: float | None) -> dict[str, object]:
+    deployment = {"id": "a", "app": "gpu", "llm": {"prices": {"*": {"input": 1, **price}}}}
+    return {"catalog": {"models": {"small": [deployment]}}}
+
+
+@pytest.mark.parametrize(
+    ("fields", "version"),
+    [
+        ({"llm": {"output": None, "tools": [], "prices": {"*": {"input": 1}}}}, 1),
+        ({"llm": {"tools": ["advisor"]}}, 2),
+        ({"llm": {"prices": {"*": {"input": 1, "cache_write": 2}}}}, 2),
+        (priced_catalog(), 1),
+        (priced_catalog(cache_write=2), 2),
+        (priced_catalog(cache_write=None), 2),
+    ],
+)
+def test_an_app_is_stored_with_the_lowest_version(fields: dict[str, object], version: int) -> None:
+    stored = encode(App("chat", access=read_access_config({"protocol": "llm", **fields})))
+    assert json.loads(stored)["v"] == version
+    assert (b"cache_write" in stored or b"tools" in stored) == (version == 2)

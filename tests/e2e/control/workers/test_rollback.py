@@ -57,7 +57,7 @@ def test_a_rollback_is_refused_until_new_features_are_removed(
         store(newer, rules_key("corrupt"), encode(RulesHead("corrupt", b'{"routes":1}')))
 
         put(newer, SHOP, {"novelty": True})
-        assert "cannot read app shop: format version 2" in refused_takeover(newer)
+        assert "cannot read app shop: format version 3" in refused_takeover(newer)
 
         put(newer, SHOP, {"limit": 500})
         put(newer, f"{SHOP}/rules", {"plugins": [{"novelty": {}}]})

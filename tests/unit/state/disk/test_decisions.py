@@ -37,7 +37,7 @@ RECORDS: list[Record] = [
 ]
 VALUES = {
     **{key_of(record): encode(record) for record in RECORDS},
-    app_key("newer"): b'{"v": 2,\n "more": " "}',
+    app_key("newer"): b'{"v": 99,\n "more": " "}',
     app_key("broken"): b"\xff\n\x00 ~",
     "zones.x": b"",
 }
