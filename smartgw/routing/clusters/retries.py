@@ -60,7 +60,7 @@ class AttemptFailure(Enum):
     MODEL_FAILED = auto()
     """A model server declined the call, or dropped it."""
     CAP_REFUSED = auto()
-    """A model server refused the output cap that the gateway added, and so stored nothing."""
+    """A model server refused the output cap that the gateway added, before it changed anything."""
 
 
 class RetryRule(NamedTuple):

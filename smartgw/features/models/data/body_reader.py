@@ -63,8 +63,6 @@ FILE_TOKENS: Final = 1_600
 """Estimated tokens for one image, audio clip, video or document."""
 _MIN_BASE64_LENGTH: Final = 256
 """Minimum length at which a bare base64 string is treated as file data."""
-_ITEMS_WITH_CONTENT: Final = frozenset(("", "message", "reasoning", "compaction"))
-"""Values of `type` for input items that refer to a stored item when they have no content."""
 _LONGEST_NUMBER: Final = 24
 """Maximum length of a 64-bit number. Longer numbers are counted as text."""
 
@@ -134,6 +132,7 @@ class _Container:
         kind: the value of the object's `type` field.
         is_file: whether the object is or refers to a file.
         has_id, has_content: whether an input item has a non-null value for these fields.
+        has_reasoning, has_image: whether it has a non-empty value in a field that carries these.
         signed_id: an input item's `id`, if a gateway has issued it.
         data: bytes of file data by field, or None if there is no file data.
         name_memory: the bytes that the characters of `names` take, beyond their size in the body.
@@ -149,6 +148,8 @@ class _Container:
         "field",
         "has_content",
         "has_id",
+        "has_image",
+        "has_reasoning",
         "is_file",
         "is_object",
         "is_part",
@@ -175,6 +176,8 @@ class _Container:
         self.is_file = False
         self.has_id = False
         self.has_content = False
+        self.has_reasoning = False
+        self.has_image = False
         self.signed_id: Mention | None = None
         self.data: dict[str, int] | None = None
         self.lists_parts = False
@@ -184,7 +187,20 @@ class _Container:
         """Return whether a host would have to look up this input item by its id."""
         if self.kind == "item_reference":
             return True
-        return self.has_id and not self.has_content and self.kind in _ITEMS_WITH_CONTENT
+        if not self.has_id:
+            return False
+        if self.kind in ("reasoning", "compaction"):
+            return not self.has_reasoning
+        if self.kind == "image_generation_call":
+            return not self.has_image
+        return self.kind in ("", "message") and not self.has_content
+
+    def fill_field(self) -> None:
+        """Record that an input item's current field is not empty."""
+        if self.field.name in ("content", "encrypted_content"):
+            self.has_reasoning = True
+        elif self.field.name == "result":
+            self.has_image = True
 
     def add_data(self, size: int) -> None:
         """Record file data in the value that is being read."""
@@ -389,7 +405,7 @@ class BodyReader:
         elif self._depth == 3 and inner.layout.is_item:
             if inner.field.name == "id":
                 inner.has_id = True
-            elif inner.field.name in ("content", "encrypted_content"):
+            elif inner.field.name == "content":
                 inner.has_content = True
 
     def _begin_value(self, offset: int) -> None:
@@ -441,6 +457,8 @@ class BodyReader:
             raise self._syntax_error(offset)
         self._depth -= 1
         self._inner = self._containers[self._depth]
+        if self._inner.layout.is_item and self._expects != empty:
+            self._inner.fill_field()
         if is_object:
             if closed.layout.is_tool:
                 self._end_tool(closed)
@@ -462,10 +480,14 @@ class BodyReader:
             self._inner.add_data(size)
 
     def _end_tool(self, tool: _Container) -> None:
-        kind = tool.kind
-        if not kind and tool.names and "name" not in tool.names and "function" not in tool.names:
-            kind = min(tool.names)[:_MAX_WORD]  # as in Gemini's {"google_search": {}}
-        if not kind or kind in CLIENT_TOOLS:
+        if tool.kind:
+            self._add_tool(tool.kind)
+        elif "name" not in tool.names and "function" not in tool.names:
+            for name in sorted(tool.names):  # as in Gemini's {"google_search": {}}
+                self._add_tool(name[:_MAX_WORD])
+
+    def _add_tool(self, kind: str) -> None:
+        if kind in CLIENT_TOOLS:
             return
         name = tool_name(kind)
         if name not in CLIENT_TOOLS:
@@ -603,6 +625,8 @@ class BodyReader:
             self.digits += self._string_digits
         if inner.child is BARE_FILE:
             self.files += 1
+        elif inner.layout.is_item and self._length:
+            inner.fill_field()
         if inner.at_media_id:
             self._add_media_id(self._prefix, end)
         elif inner.child.mention and self._length:

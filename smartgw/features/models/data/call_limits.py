@@ -6,7 +6,12 @@ from typing import Final
 from smartgw.features.models.data.body_reader import BadCall, pointer_to
 from smartgw.features.models.data.held_body import HeldBody
 from smartgw.features.models.data.layouts import MODEL_NAME
-from smartgw.features.models.data.provider_fields import FEE_TOOLS, TOKEN_TOOLS, tool_name
+from smartgw.features.models.data.provider_fields import (
+    FEE_TOOLS,
+    READ_ONLY_TOOLS,
+    TOKEN_TOOLS,
+    tool_name,
+)
 from smartgw.routing.access_config import MAX_TEXT, LlmConfig
 
 _FREE_MODERATION: Final = "omni-moderation-"
@@ -28,6 +33,11 @@ def check_tools(body: HeldBody, llm: LlmConfig, app_id: str) -> None:
 def paid_tools(body: HeldBody) -> list[str]:
     """Return a call's tools that the provider bills apart from the call's tokens."""
     return [tool for tool in body.provider_tools() if tool not in TOKEN_TOOLS]
+
+
+def has_writing_tools(body: HeldBody) -> bool:
+    """Return whether the provider may run a tool that changes something, such as an MCP tool."""
+    return not READ_ONLY_TOOLS.issuperset(body.provider_tools())
 
 
 def check_models(body: HeldBody, name_at_server: Callable[[str], str | None]) -> None:

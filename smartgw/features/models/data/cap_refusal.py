@@ -70,6 +70,14 @@ class ReportedLimits:
     output: int = 0
     newer_field: bool = False
 
+    @property
+    def refuses_field(self) -> bool:
+        """Whether the cap is invalid with any prompt, so that the server cannot have begun.
+
+        A context can also overflow later, with the result of a tool that the server has run.
+        """
+        return self.newer_field or self.output > 0
+
 
 def reported_limits(error: bytes) -> ReportedLimits:
     """Return the limits in the body of an error response."""
@@ -184,13 +192,19 @@ class CapLimits:
 
 
 def fit_limits(
-    plan: CallPlan, reported: ReportedLimits, weights: TokenWeights, *, is_chat: bool
+    plan: CallPlan,
+    reported: ReportedLimits,
+    weights: TokenWeights,
+    *,
+    is_chat: bool,
+    is_sent_once: bool,
 ) -> CallPlan:
     """Return a plan whose cap the server is expected to accept. The cap is never raised.
 
     Args:
         plan: a plan whose cap the gateway has added or moved. A client's cap keeps its value.
         is_chat: the call's format has both `max_tokens` and `max_completion_tokens`.
+        is_sent_once: the call is not resent if it overflows the context.
     """
     cap = plan.cap
     assert cap is not None
@@ -200,7 +214,8 @@ def fit_limits(
         return plan
     cap = min(cap, reported.output or cap)
     # The estimate is too imprecise for long prompts and would waste context, so those rely on the
-    # server's token count.
-    if reported.context and plan.prompt <= reported.context // 8:
-        cap = min(cap, reported.context - plan.prompt)
+    # server's token count if they can be resent.
+    context = reported.context
+    if context and (is_sent_once or plan.prompt <= context // 8):
+        cap = min(cap, max(context - plan.prompt, context // 16))
     return with_reserved_cap(plan, max(cap, plan.min_cap), weights)

@@ -5,6 +5,7 @@ from email.utils import parsedate_to_datetime
 from typing import Final, NamedTuple
 
 from smartgw.base.errors import Reason
+from smartgw.features.models.data.call_limits import has_writing_tools
 from smartgw.features.models.data.held_body import HeldBody
 from smartgw.features.models.data.operations import TOKEN_COUNTS, CallFormat
 from smartgw.features.models.data.provider_fields import STATEFUL_FIELDS
@@ -32,7 +33,7 @@ _NONE: Final[frozenset[str]] = frozenset()
 def is_repeatable(call: CallFormat | None, target: bytes, body: HeldBody | None) -> bool:
     """Return whether a POST is a stateless inference call, which is safe to retry.
 
-    Servers coerce values such as "true" and 1, so only `false` and `null` turn a field off.
+    Servers coerce values such as "true" and 1, so only `false`, `null` and `[]` turn a field off.
 
     Raises:
         BadCall: one of the fields is too large to read.
@@ -43,9 +44,9 @@ def is_repeatable(call: CallFormat | None, target: bytes, body: HeldBody | None)
         return False  # the Responses API stores by default
     for name in body.present(STATEFUL_FIELDS):
         value = body.value(name)
-        if value is not None and value is not False:
+        if value is not None and value is not False and value != []:
             return False
-    return True
+    return not has_writing_tools(body)
 
 
 class SavedResponse:

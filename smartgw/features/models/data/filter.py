@@ -34,7 +34,12 @@ from smartgw.features.models.data.call_errors import (
     invalid_body,
     over_budget_detail,
 )
-from smartgw.features.models.data.call_limits import check_models, check_tools, paid_tools
+from smartgw.features.models.data.call_limits import (
+    check_models,
+    check_tools,
+    has_writing_tools,
+    paid_tools,
+)
 from smartgw.features.models.data.call_reports import ClientModelNames, model_in_body, report_call
 from smartgw.features.models.data.caller_budgets import CallerBudgets
 from smartgw.features.models.data.cap_refusal import (
@@ -336,8 +341,14 @@ class CallMeter(CallHandler):
         known = None if key is None else self._cap_limits.get(key, time.monotonic())
         if known is None:
             return planned
-        is_chat = call.format is not None and not call.format.cap
-        return fit_limits(planned, known, llm.weights, is_chat=is_chat)
+        assert call.body is not None
+        return fit_limits(
+            planned,
+            known,
+            llm.weights,
+            is_chat=call.format is not None and not call.format.cap,
+            is_sent_once=has_writing_tools(call.body),
+        )
 
     def _has_other_limits(self, exchange: Exchange, call: MeteredCall, llm: LlmConfig) -> bool:
         """Return whether learned limits require a new cap after a change of deployment."""
@@ -527,11 +538,14 @@ class CallMeter(CallHandler):
         """Record the limits in an error response, and return whether to retry the call."""
         assert call.plan is not None
         assert call.cap_key is not None
+        assert call.body is not None
         planned = corrected_plan(call.plan, refusal.body, call.corrections)
         if planned is None:
             return False
-        self._cap_limits.learn(call.cap_key, reported_limits(refusal.body), time.monotonic())
-        if not exchange.may_retry(AttemptFailure.CAP_REFUSED):
+        limits = reported_limits(refusal.body)
+        self._cap_limits.learn(call.cap_key, limits, time.monotonic())
+        may_have_written = has_writing_tools(call.body) and not limits.refuses_field
+        if may_have_written or not exchange.may_retry(AttemptFailure.CAP_REFUSED):
             return False
         call.plan = planned
         call.corrections += 1

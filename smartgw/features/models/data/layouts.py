@@ -228,7 +228,8 @@ _COMPARED: Final = BodyLayout(mention=COMPARED_ID)
 ITEM: Final = BodyLayout(mention=ITEM_ID)
 """The `id` of an input item."""
 # A shell's environment says whether the caller or the provider runs it.
-_TOOL: Final = BodyLayout({"environment": BodyLayout(is_tool=True)}, is_tool=True)
+_ENVIRONMENT: Final = BodyLayout({"type": PLAIN}, is_tool=True)
+_TOOL: Final = BodyLayout({"type": PLAIN, "environment": _ENVIRONMENT}, is_tool=True)
 _TOOL_CHANGE: Final = BodyLayout({"definition": _TOOL, "reference": _TOOL}, is_searched=True)
 _TOOL_CHANGES: Final = BodyLayout(item=_TOOL_CHANGE)
 _TOOLS: Final = BodyLayout({"add": _TOOL_CHANGES, "replace": _TOOL_CHANGES}, item=_TOOL)

@@ -81,6 +81,7 @@ _OLLAMA_CHAT: Final = CallFormat(
 )
 _CACHED: Final = (
     ("prompt_tokens_details", "cached_tokens"),
+    ("prompt_token_details", "cached_tokens"),
     ("prompt_cache_hit_tokens",),
     ("cached_tokens",),
     ("num_cached_tokens",),

@@ -33,6 +33,8 @@ class Provider:
         token_tools: tools that the provider runs, and bills only as tokens in the call's usage.
         fee_tools: like `token_tools`, with a small fee for each use.
         unmetered_tools: tools that are billed by time, by storage or as another model.
+        read_only_tools: those of the provider's tools that change nothing if they run twice.
+        visible_tools: those of the paid tools whose every use shows in the response.
         usage: the paths of amounts in `usage` that are counted, are part of a count or are free.
     """
 
@@ -51,6 +53,8 @@ class Provider:
     token_tools: str = ""
     fee_tools: str = ""
     unmetered_tools: str = ""
+    read_only_tools: str = ""
+    visible_tools: str = ""
     usage: str = ""
 
 
@@ -81,6 +85,11 @@ OPENAI: Final = Provider(
         code_interpreter container_auto container_reference file_search image_generation multi_agent
         programmatic_tool_calling video_read
     """,
+    read_only_tools="""
+        clock file_search image_generation tool_search video_read web_search web_search_options
+        web_search_preview
+    """,
+    visible_tools="code_interpreter file_search image_generation web_search web_search_preview",
     usage="""
         completion_tokens completion_tokens_details input_tokens input_tokens_details output_tokens
         output_tokens_details prompt_tokens prompt_tokens_details total_tokens
@@ -88,14 +97,14 @@ OPENAI: Final = Provider(
 )
 ANTHROPIC: Final = Provider(
     ordinary="""
-        billing_policy cache_control container fallback_credit_token inference_geo mcp_servers model
+        billing_policy cache_control container fallback_credit_token inference_geo model
         output_config resumption server_timeout_minutes service_tier speed stop_sequences stream
         system temperature tool_choice tools top_k top_p
     """,
     data="configs input input_examples input_schema messages metadata output_format",
     output_limits="max_tokens",
     hidden_work="compaction context_management thinking",
-    stateful="thread",
+    stateful="mcp_servers thread",
     threads="diagnostics thread",
     routing="fallbacks",
     client_tools="""
@@ -105,6 +114,8 @@ ANTHROPIC: Final = Provider(
     token_tools="mcp_toolset tool_search_tool_bm25 tool_search_tool_regex web_fetch",
     fee_tools="web_search",
     unmetered_tools="advisor code_execution",
+    read_only_tools="advisor tool_search_tool_bm25 tool_search_tool_regex web_fetch web_search",
+    visible_tools="advisor code_execution web_search",
     usage="""
         cache_creation cache_creation_input_tokens cache_read_input_tokens input_tokens iterations
         output_tokens output_tokens_details server_tool_use.web_fetch_requests
@@ -142,8 +153,10 @@ RESELLERS: Final = Provider(
     """,
     tool_fields="plugins search_parameters",
     client_tools="function_declarations functionDeclarations",
+    read_only_tools="google_search googleSearch plugins search_parameters",
     usage="""
-        cached_tokens num_cached_tokens prompt_cache_hit_tokens prompt_cache_miss_tokens
+        cached_tokens context_details num_cached_tokens prompt_cache_hit_tokens
+        prompt_cache_miss_tokens prompt_token_details request_count
     """,
 )
 """LiteLLM, OpenRouter, Vercel, and hosted providers that extend OpenAI's API."""
@@ -169,10 +182,12 @@ TOOL_FIELDS: Final = _all("tool_fields")
 STORED_PROMPT: Final = "prompt"
 """In the Responses API, this field names a stored prompt, which brings its own model and tools."""
 IMPLICIT_TOOLS: Final = TOOL_FIELDS | {STORED_PROMPT}
-"""Tools that can run without any sign in the response."""
+"""Tools that run without the model calling them."""
 CLIENT_TOOLS: Final = _all("client_tools")
 TOKEN_TOOLS: Final = _all("token_tools")
 FEE_TOOLS: Final = _all("fee_tools")
+READ_ONLY_TOOLS: Final = _all("read_only_tools")
+VISIBLE_TOOLS: Final = _all("visible_tools")
 KNOWN_USAGE: Final = _all("usage")
 
 _VERSION: Final = re.compile(r"_20\d\d_?\d\d_?\d\d\Z")

@@ -11,12 +11,7 @@ from smartgw.features.models.data.interruption import StreamEstimator
 from smartgw.features.models.data.operations import CallFormat, EventStyle
 from smartgw.features.models.data.output_counter import Clock, OutputCounter
 from smartgw.features.models.data.plan import cost
-from smartgw.features.models.data.provider_fields import (
-    CLIENT_TOOLS,
-    IMPLICIT_TOOLS,
-    KNOWN_USAGE,
-    TOKEN_TOOLS,
-)
+from smartgw.features.models.data.provider_fields import KNOWN_USAGE, VISIBLE_TOOLS
 from smartgw.features.models.data.token_counts import (
     NO_TOKENS,
     TokenCounts,
@@ -56,10 +51,8 @@ _FINAL_EVENT_TYPES: Final = frozenset(
     (b"response.completed", b"response.incomplete", b"response.failed")
 )
 _UNFINISHED: Final = (b'"queued"', b'"in_progress"')
-_UNPAID_TOOLS: Final = "|".join(sorted(CLIENT_TOOLS | TOKEN_TOOLS)).encode()
-_TOOL_USE: Final = re.compile(
-    rb'"type": ?"(?:server_tool_use|(?!(?:%b)_(?:tool_)?call")\w++(?<=_call))"' % _UNPAID_TOOLS
-)
+_TOOL_NAMES: Final = "|".join(sorted(VISIBLE_TOOLS)).encode()
+_TOOL_USE: Final = re.compile(rb'"type": ?"(?:server_tool_use|(?:%b)_call)"' % _TOOL_NAMES)
 """Shows that the provider has run a paid tool. Generated text has escaped quotes."""
 _MAX_TOOL_USE_BYTES: Final = 64
 
@@ -137,7 +130,7 @@ class UsageReader:
         # Only a tool that the model calls, in one of these formats, shows whether it has run.
         shows_tool_use = call.style is EventStyle.MESSAGES or call.style is EventStyle.RESPONSES
         self.is_partial = bool(paid_tools) and not (
-            shows_tool_use and IMPLICIT_TOOLS.isdisjoint(paid_tools)
+            shows_tool_use and VISIBLE_TOOLS.issuperset(paid_tools)
         )
         self._watches_tools = bool(paid_tools)
         self._overlap = b""

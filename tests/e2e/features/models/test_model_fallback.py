@@ -419,6 +419,22 @@ def test_the_cap_of_a_stored_call_is_corrected(
 
 
 @pytest.mark.parametrize("host", ["a", "far"])
+@pytest.mark.parametrize("store", [True, False])
+def test_a_call_whose_tools_may_have_run_is_not_resent(
+    models: Models, host: str, store: bool
+) -> None:
+    fields: dict[str, Any] = {"store": store, "tools": [{"type": "mcp"}]}
+    hostname = models.catalog(host, "b")
+    models.failing[host] = small_context(models)
+    assert models.route(hostname, "/v1/responses", **fields) == (400, [host])
+    assert models.route(hostname, "/v1/responses", **fields) == (200, [host])
+
+    error = b"max_output_tokens must be <= 100"
+    models.failing[host] = lambda connection: connection.reply(error, "400 Bad Request")
+    assert models.route(hostname, "/v1/responses", **fields) == (400, [host, host])
+
+
+@pytest.mark.parametrize("host", ["a", "far"])
 def test_a_clients_cap_returns_to_its_field_if_the_server_asks(models: Models, host: str) -> None:
     """Ollama reads only max_tokens, and OpenAI's reasoning models reject that field."""
 

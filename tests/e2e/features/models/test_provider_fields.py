@@ -27,7 +27,9 @@ from tests.support.processes import third_party
 pytestmark = pytest.mark.external
 
 TOOL_LISTS = ("client_tools", "token_tools", "fee_tools", "unmetered_tools")
-FIELD_LISTS = [field.name for field in fields(Provider) if field.name not in (*TOOL_LISTS, "usage")]
+FIELD_LISTS = [
+    field.name for field in fields(Provider) if not field.name.endswith(("_tools", "usage"))
+]
 SENT_AS_HEADERS = {"betas", "user_profile_id", "workspace_id"}
 
 

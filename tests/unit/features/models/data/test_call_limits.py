@@ -97,6 +97,7 @@ def test_what_costs_nothing_passes_unchanged(layout: BodyLayout, fields: dict[st
         (MESSAGES, {"tools": [{"type": "invented_20990101", "name": "a"}]}, "invented"),
         (MESSAGES, block(**ADDITION), "advisor"),
         (CHAT, {"tools": [{"google_search": {}}]}, "google_search"),
+        (CHAT, {"tools": [{"function_declarations": [], "url_context": {}}]}, "url_context"),
         (CHAT, {"extra_body": {"tools": [INTERPRETER]}}, "code_interpreter"),
         (CHAT, {"plugins": [{"id": "web"}]}, "plugins"),
         (RESPONSES, {"input": [{"tools": [INTERPRETER]}]}, "code_interpreter"),
@@ -122,6 +123,11 @@ def test_a_tool_with_an_unknown_cost_needs_permission(
     with pytest.raises(BadCall, match=f"tool `{tool}`.*--llm-tools"):
         check_tools(body, LlmConfig(tools=("other",)), "chat")
     check_tools(body, LlmConfig(tools=(tool,)), "chat")
+
+
+def test_a_tool_cannot_hide_its_type() -> None:
+    with pytest.raises(BadCall, match="spelled exactly"):
+        parse(RESPONSES, {"tools": [{"name": "a", "Type": "code_interpreter"}]})
 
 
 @pytest.mark.parametrize("name", ["aws_invented", "invented_fallbacks", "AzureToken", "api_key"])

@@ -17,11 +17,13 @@ KEY = CapKey("default", "catalog", b"alice", "gpu", "stable", "llama")
 SMALL = ReportedLimits(context=4_096)
 
 
-def fitted(reported: ReportedLimits, prompt: int, *, is_chat: bool = True) -> CallPlan:
+def fitted(
+    reported: ReportedLimits, prompt: int, *, is_chat: bool = True, is_sent_once: bool = False
+) -> CallPlan:
     plan = CallPlan(
         prompt, 4_096, prompt + 4_096, {"max_tokens": 4_096}, adds_cap=True, cap_field="max_tokens"
     )
-    return fit_limits(plan, reported, TokenWeights(), is_chat=is_chat)
+    return fit_limits(plan, reported, TokenWeights(), is_chat=is_chat, is_sent_once=is_sent_once)
 
 
 @pytest.mark.parametrize(
@@ -36,6 +38,11 @@ def fitted(reported: ReportedLimits, prompt: int, *, is_chat: bool = True) -> Ca
 def test_the_cap_and_its_reservation_fit(reported: ReportedLimits, prompt: int, cap: int) -> None:
     plan = fitted(reported, prompt)
     assert (plan.changes, plan.reserved) == ({"max_tokens": cap}, prompt + cap)
+
+
+@pytest.mark.parametrize(("prompt", "cap"), [(3_000, 1_096), (5_000, 256)])
+def test_a_call_that_is_sent_once_relies_on_the_estimate(prompt: int, cap: int) -> None:
+    assert fitted(SMALL, prompt, is_sent_once=True).cap == cap
 
 
 def test_only_chat_calls_get_the_newer_field() -> None:

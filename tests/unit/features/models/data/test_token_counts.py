@@ -71,6 +71,18 @@ def settled(path: bytes, reply: dict[str, Any], *, streamed: bool, tool: str = "
             (2_000, 0, 100, 30),
         ),
         (CHAT, {**CHAT_USAGE, "prompt_cache_hit_tokens": 5}, (2_000, 5, 100, 0)),
+        pytest.param(
+            CHAT,
+            {**CHAT_USAGE, "request_count": 1, "prompt_token_details": {"cached_tokens": 5}},
+            (2_000, 5, 100, 0),
+            id="Mistral",
+        ),
+        pytest.param(
+            RESPONSES,
+            {**PLAIN, "num_sources_used": 0, "cost_in_usd_ticks": 9, "context_details": PLAIN},
+            (2_000, 0, 100, 0),
+            id="xAI",
+        ),
         (
             CHAT,
             {**CHAT_USAGE, "queue_time": 0.1, "cost": 0.2, "tokens_per_sec": 9, "is_byok": True},
@@ -114,7 +126,9 @@ def test_an_unknown_amount_costs_at_least_the_reservation(
         ("web_search", {"type": "function_call"}, 2_100),
         ("web_search", {"type": "custom_tool_call"}, 2_100),
         ("web_search", {"type": "tool_search_call"}, 2_100),
-        ("invented", {"type": "invented_call"}, RESERVED),
+        ("web_search", {"type": "message", "metadata": {"type": "sales_call"}}, 2_100),
+        ("invented", {"type": "invented_result"}, RESERVED),
+        ("container_auto", {"type": "shell_call"}, RESERVED),
         ("multi_agent", {"type": "message"}, RESERVED),
     ],
 )
