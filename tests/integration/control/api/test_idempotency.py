@@ -138,16 +138,16 @@ async def test_an_interrupted_request_runs_again_only_if_it_stored_nothing(
     platform, monkeypatch, was_stored
 ):
     store = platform.first.core.store
-    run_change = store._run_change
+    run_change = store._in_turn
 
-    async def lose_the_acknowledgment(key, change):
+    async def lose_the_acknowledgment(request):
         if was_stored:
-            await run_change(key, change)
+            await run_change(request)
         raise StateUnavailable("no response", sent=True)
 
     before = await platform.join_tokens()
     with monkeypatch.context() as patch:
-        patch.setattr(store, "_run_change", lose_the_acknowledgment)
+        patch.setattr(store, "_in_turn", lose_the_acknowledgment)
         assert (await platform.send(JOIN, {})).status == 503
 
     repeat = await platform.send(JOIN, {}, to=platform.second)
@@ -162,7 +162,7 @@ async def test_the_key_of_a_crashed_gateway_is_taken_over(platform, monkeypatch)
 
     with monkeypatch.context() as patch:
         patch.setattr(idempotency._Lease, "hold", lambda _: asyncio.sleep(0))
-        patch.setattr(platform.first.core.store, "_run_change", crash)
+        patch.setattr(platform.first.core.store, "_in_turn", crash)
         assert (await platform.send(JOIN, {})).status == 503
 
     monkeypatch.setattr(idempotency, "ABANDONED_SECONDS", 0.2)
