@@ -8,6 +8,7 @@ from dataclasses import dataclass
 
 from smartgw.base.reserved_names import Reserved
 from smartgw.state.config_state import ConfigState, StateChange, is_newer, linked_kinds
+from smartgw.state.credentials import credential_of
 from smartgw.state.interface import (
     MAX_CHANGE,
     ChangeRefused,
@@ -107,7 +108,7 @@ def _races(key: str, record: Record | None, intent: Intent) -> bool:
     if intent.author is None or kind.is_part:
         return False
     # A revocation of the author's token must not miss a credential that the token is creating.
-    if intent.author.tokens and kind.credential is not None and record is not None:
+    if intent.author.tokens and credential_of(record) is not None:
         return True
     # Two writes of a tenant could together exceed a quota, or leave rules behind for the next app
     # with the same ID.

@@ -22,7 +22,7 @@ def is_visible(effect: Effect, permissions: Permissions, *states: ConfigState) -
     return all(map(permissions.can_access, tenants)) if tenants else permissions.can_access(None)
 
 
-def ends_credential(old_record: Record | None, new_record: Record | None) -> bool:
+def _ends_credential(old_record: Record | None, new_record: Record | None) -> bool:
     """Return whether a write removes a credential, or one of its secrets or tenants."""
     if (old := credential_of(old_record)) is None:
         return False
@@ -69,7 +69,7 @@ class Review:
 
     def add(self, permissions: Permissions, before: ConfigState, change: StateChange) -> None:
         """Record those effects of a change that the caller may see."""
-        self.revokes |= any(ends_credential(before.record(key), change[key]) for key in change)
+        self.revokes |= any(_ends_credential(before.record(key), change[key]) for key in change)
         hooks = {key: hook for key in change if (hook := links_at(key).effects) is not None}
         if not hooks:
             return

@@ -24,12 +24,8 @@ from smartgw.state.config_state import (
     Stored,
     is_newer,
 )
-from smartgw.state.decision import (
-    Decision,
-    decide,
-    depends_on_others,
-    implied_records,
-)
+from smartgw.state.credentials import credential_of
+from smartgw.state.decision import Decision, decide, depends_on_others, implied_records
 from smartgw.state.interface import (
     MAX_CHANGE,
     ChangePlan,
@@ -53,7 +49,6 @@ from smartgw.state.problems import (
     NATS_DEGRADED,
 )
 from smartgw.state.quorum import TOO_FEW_SERVERS, LostQuorum
-from smartgw.state.review import ends_credential
 from smartgw.state.tenant_queue import TenantQueue
 from smartgw.state.view import OnChange, StateCache
 from smartgw.state.watcher import BucketFollower, WatchInterrupted, bucket_lost
@@ -431,7 +426,8 @@ class JetStreamStore:
                 raise Conflict(revision)
             return {key: record}
 
-        if ends_credential(self.state.record(key), record):
+        # A rotation does not count. It can be repeated without end, and would starve large changes.
+        if credential_of(self.state.record(key)) is not None and credential_of(record) is None:
             intent = replace(intent, revokes=True)
         return _Request(plan, intent, key)
 

@@ -16,6 +16,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Final, NamedTuple
 
+from smartgw.base.hostnames import is_wildcard, split_hostname_key
 from smartgw.base.permissions import UNRESTRICTED
 from smartgw.base.secrets import SECRETS
 from smartgw.base.wording import summarize_names
@@ -34,6 +35,7 @@ from smartgw.features.apps.queries import (
     changed_apps,
     missing_plugin,
     policy_keys_of,
+    referenced_apps,
     routing_update,
 )
 from smartgw.features.apps.records import PLATFORM, app_key, rules_key
@@ -60,9 +62,7 @@ from smartgw.features.rollouts.records import (
     stored_pieces,
 )
 from smartgw.features.rollouts.reports import ReportTracker, report_seconds
-from smartgw.features.rollouts.writes import (
-    check_later_facts,
-)
+from smartgw.features.rollouts.writes import check_later_facts
 from smartgw.routing.canary import Canary
 from smartgw.routing.table import AppUpdate, PlatformUpdate
 from smartgw.state.config_state import ConfigState, StateChange, StateDiff
@@ -78,7 +78,7 @@ from smartgw.state.interface import (
     StateStore,
     StateUnavailable,
 )
-from smartgw.state.kinds import describe_key, key_of, kind_at
+from smartgw.state.kinds import claims_of, describe_key, key_of, kind_at
 from smartgw.state.lease import LeaderLease
 from smartgw.state.store import JetStreamStore
 from smartgw.telemetry.metrics import Family, by_label
@@ -275,14 +275,23 @@ def _may_lose_permission(
 ) -> bool:
     """Return whether the records that changed between two states concern a running rollout.
 
-    Those of other tenants do not, unless it sends requests to their apps. If they use up the
-    gateways' memory, that shows when the rollout is checked for its next wave.
+    Those of other tenants do only if requests go between their apps and the rollout's, or if they
+    hold a wildcard, which reserves hostnames. If they use up the gateways' memory, that shows when
+    the rollout is checked for its next wave.
     """
     tenants = {*(rollout.tenants or ()), *(rollout.permissions.tenants or ())}
     for key in after.records.changed_keys(before.records):
         owners = {name for state in (before, after) for name in state.tenants_of(state.record(key))}
         is_shared_setting = not owners and kind_at(key).versioned
-        if is_shared_setting or owners & tenants or apps_of_keys((key,)) & pinned.required_apps:
+        if (
+            is_shared_setting
+            or owners & tenants
+            or apps_of_keys((key,)) & pinned.required_apps
+            or referenced_apps(after, key) & pinned.apps
+            or any(
+                is_wildcard(split_hostname_key(name)[0]) for name in claims_of(after.record(key))
+            )
+        ):
             return True
     return False
 

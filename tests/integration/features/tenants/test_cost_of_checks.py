@@ -15,6 +15,7 @@ from smartgw.features.rollouts.feature import RolloutsFeature
 from smartgw.features.tenants import ledger
 from smartgw.state import config_state
 from smartgw.state.interface import Authorship, Intent
+from smartgw.state.writer import BucketWriter
 from tests.support.gateways.features import find_feature
 from tests.support.in_process.gateway import in_process_gateway, until
 
@@ -129,3 +130,48 @@ async def test_revocations_overtake_a_tenant_whose_change_is_under_way(gateway, 
         may_send.set()
         await work
     assert store.state.record(app_key(app.app_id)) == app
+
+
+async def test_a_revocation_cannot_lose_against_writes_to_other_records(gateway):
+    call = await add_tenant(gateway, "leaked")
+    await call("PUT apps/leaked", {})
+    key = await call("POST keys", {"apps": ["leaked"]})
+    with spy(BucketWriter, "send_batch") as sent:
+        await call(f"DELETE keys/{key['id']}")
+    assert [each.kwargs["seen"] for each in sent.call_args_list] == [None]
+
+
+async def test_a_tenant_cannot_jump_the_queue_by_rotating_a_key(gateway):
+    call = await add_tenant(gateway, "rotating")
+    await call("PUT apps/rotating", {})
+    key = await call("POST keys", {"apps": ["rotating"]})
+    with spy(gateway.core.store._tenants, "admit") as queued:
+        for _ in range(3):  # each rotation after the first ends a secret
+            await call(f"POST keys/{key['id']}/rotate", {})
+    assert [each.args for each in queued.call_args_list].count(({"rotating"},)) == 3
+
+
+@pytest.mark.parametrize(
+    ("name", "other_app"),
+    [
+        ("covered", {"tenant": "rival", "hostnames": ["*.covered.example"]}),
+        (
+            "deployed",
+            {"protocol": "llm", "catalog": {"models": {"m": [{"id": "a", "app": "deployed"}]}}},
+        ),
+    ],
+)
+async def test_a_rollout_ends_when_its_name_is_reserved_for_someone_else(gateway, name, other_app):
+    call = await add_tenant(gateway, name)
+    await gateway.ok(f"PATCH tenants/{name}", {"hostnames": 1})
+    change = {"apps": {name: {"hostnames": [f"www.{name}.example"]}}, "rollout": "canary"}
+    rollout_id = (await call("POST changes", change))["rollout"]["id"]
+    await call(f"POST rollouts/{rollout_id}/start", {})
+    store = gateway.core.store
+    leader = find_feature(gateway.core.features, RolloutsFeature).service
+    await until(lambda: service.rollout_in(store.state, rollout_id).progress.state == "paused")
+    await until(lambda: leader._authorized_at.get(rollout_id) is store.state)
+
+    await gateway.ok(f"PUT apps/not-{name}?force=true", other_app)
+
+    await until(lambda: service.rollout_in(store.state, rollout_id).progress.state.is_reverted)
