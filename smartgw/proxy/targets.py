@@ -383,9 +383,8 @@ class Targets(TargetSource):
         else:
             # A route chose some of the app's hosts, or a URL, so keep that choice.
             target = target.for_upstream(previous.upstream)
-        # The guards of a detour also depend on the hosts.
-        is_indirect = exchange.routed is not None and exchange.routed.is_indirect
-        may_differ = is_indirect or target.config is not previous.config
+        # Which guards apply also depends on the hosts.
+        may_differ = _may_meet_guards(exchange, target) or target.config is not previous.config
         if may_differ and self.guards.refusal(exchange, target) is not None:
             return None
         if _skipped_other_spelling(exchange, target):
@@ -431,12 +430,20 @@ class Targets(TargetSource):
             lines = [*lines, charge]
         if exchange.attempts is not None and exchange.attempts.waits_at_peer:
             lines = [*lines, b"x-smartgw-wait: 1"]
-        is_indirect = exchange.routed is not None and exchange.routed.is_indirect
-        if is_indirect and self.guards.relies_on_one_spelling(exchange, target):
+        is_guarded = _may_meet_guards(exchange, target)
+        if is_guarded and self.guards.relies_on_one_spelling(exchange, target):
             lines = [*lines, b"x-smartgw-one-spelling: 1"]
         if lines is request.lines:
             return request  # nothing was added, so save the copy
         return request.copy(request.method, request.target, request.authority, lines)
+
+
+def _may_meet_guards(exchange: Exchange, target: VirtualHost) -> bool:
+    """Return whether a target's guards can apply to a request, as on a detour or a catalog call."""
+    routed, vhost = exchange.routed, exchange.vhost
+    if routed is None or vhost is None:
+        return False
+    return upstreams.may_meet_guards(routed, vhost, target)
 
 
 def _skipped_policy(exchange: Exchange, target: VirtualHost) -> bool:

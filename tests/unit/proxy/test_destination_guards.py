@@ -620,3 +620,31 @@ async def test_a_guard_on_v1_while_the_host_restarts(
     client = cast("Client", exchange.downstream)
     await until(lambda: client.status or gateway.host.received)
     assert await gateway.outcome(exchange) == expected
+
+
+@pytest.mark.parametrize(
+    ("has_one_spelling", "expected"), [(True, ADMITTED), (False, "no_upstream")]
+)
+async def test_a_catalog_call_meets_the_guards_of_a_host_that_restarts_as_a_model_server(
+    has_one_spelling: bool, expected: str
+) -> None:
+    gateway = InProcessProxy()
+    chat = route("chat", {"prefix": "/chat"}, plugins=OFFICE)
+    gateway.put_app("gpu", exposure="internal", rules=rules(chat, REST))
+    catalog = {"models": {"chat": [{"id": "gpu", "app": "gpu"}]}}
+    gateway.put_app("shop", protocol="llm", callers=["keys"], catalog=catalog)
+    gateway.proxy.targets.waiter.set_timeout(20)
+    gateway.put_host("gpu", one_spelling=True)
+    gateway.put_host("gpu", routed=False)
+    body = json.dumps({"model": "chat", "messages": []}).encode()
+    fields = {"Content-Length": str(len(body)), "Content-Type": "application/json"}
+    fields |= bearer(gateway.put_key("ci", "shop"))
+    exchange = gateway.exchange("shop", fields, request="POST /v1/chat/completions", body=True)
+    gateway.proxy.accept(exchange)
+    gateway.proxy.body(exchange, body)
+    gateway.proxy.body_end(exchange, [])
+    client = cast("Client", exchange.downstream)
+    await until(lambda: client.status or gateway.proxy.counters.restart_waits)
+    gateway.put_host("gpu", one_spelling=has_one_spelling)
+    await until(lambda: client.status or gateway.host.received)
+    assert (exchange.reason or await gateway.outcome(exchange)) == expected
