@@ -313,6 +313,7 @@ class Core(Context):
         """Send the last report to the other gateways, and stop the workers."""
         await self.tasks.close()
         self.applier.release_files()
+        await self.staleness.close()
         self.readiness.stop()
         if self._refuse_timer is not None:
             self._refuse_timer.cancel()

@@ -85,6 +85,9 @@ class StalenessWatcher:
         await self._check()
         tasks.every(CHECK_SECONDS, self._check, name="staleness check")
         tasks.every(ROUND_SECONDS, self._investigate, name="missed changes")
+
+    async def close(self) -> None:
+        """Save the latest missed changes for the next process. Call this once the checks end."""
         await self._saved.close()
 
     def record_change(self, diff: StateDiff, restricted: Collection[str] | None) -> None:

@@ -14,7 +14,7 @@ from smartgw.control import staleness
 from smartgw.control.api import wait
 from smartgw.control.staleness import StalenessWatcher
 from smartgw.proxy.plugins.scrypt import hash_password
-from smartgw.routing.clusters.recent_changes import MissedChanges
+from smartgw.routing.clusters.recent_changes import MissedChanges, decode_missed_changes
 from smartgw.settings.model import settings_model
 from smartgw_hosts.tasks import Tasks
 from tests.support.api import issuer as issuing
@@ -267,3 +267,19 @@ async def test_a_deleted_remote_gateway_stops_serving(pair, tmp_path):
         assert (await edge.request("GET /", host=f"notes.{BASE_DOMAIN}")).status == 503
     finally:
         await remote.stop()
+
+
+async def test_a_gateway_that_stops_saves_the_changes_that_it_has_missed(tmp_path, monkeypatch):
+    """The first write fails, and the gateway stops before it would be repeated."""
+    monkeypatch.setattr("smartgw.base.os.saved_value._FIRST_RETRY_SECONDS", 3_600)
+    path = tmp_path / "changes.missed"
+    state = {"bucket": "smartgw", "replicas": 1, "dir": tmp_path}
+    async with in_process_gateway({}, state=state) as gateway:
+        await gateway.core.tasks.stop()
+        saved = gateway.core.staleness._saved
+        path.mkdir()
+        saved.save(missed := MissedChanges(1_000, all_apps=True))
+        await saved.flush(seconds=None)
+        path.rmdir()
+    await until(path.exists)
+    assert decode_missed_changes(path.read_bytes()) == missed
