@@ -17,7 +17,6 @@ from smartgw_hosts.http.heads import (
 from smartgw_hosts.pinned_tls import key_hash
 from smartgw_hosts.protocol.addresses import Address
 from smartgw_hosts.protocol.messages import APP_UNREACHABLE, APP_UNRESPONSIVE
-from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 from smartgw_hosts.resolver import CachingResolver
 from smartgw_hosts.sidecar.app_connection import AppConnection
 from smartgw_hosts.sidecar.checks import (
@@ -61,7 +60,6 @@ BUFFER_BYTES: Final = 65_536
 """Write buffer size at which reading from the other side pauses."""
 
 _log = logging.getLogger(__name__)
-_log_limited = RateLimitedLogger(60.0, _log)
 
 # Local resource exhaustion errors, which say nothing about the app's health.
 _LOCAL_ERRNOS = frozenset(

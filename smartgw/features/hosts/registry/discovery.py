@@ -136,7 +136,6 @@ class Discovery:
         trust: the enrollment source.
 
     Attributes:
-        _probes: the running NATS pings, and the challenges that tell hosts of their clock skew.
         _start_timer: set while the queued verifications wait for the rate limit.
         _changes: the records that `on_update` has yet to receive, by host ID. None is a removal.
         _flush_timer: set while a call of `_flush` is scheduled.
@@ -177,7 +176,7 @@ class Discovery:
         self._rate_limit = TokenBucket(VERIFICATION_RATE, VERIFICATION_BURST)
         self._start_timer: asyncio.TimerHandle | None = None
         self._tasks = Tasks()
-        self._is_started = False
+        self._is_running = False
         self._changes: OrderedDict[str, HostRecord | None] = OrderedDict()
         self._large_hosts: set[str] = set()
         self._granted: dict[str, tuple[str, ...]] = {}
@@ -195,7 +194,7 @@ class Discovery:
         """
         self._last_run_at = self._clock()
         self._enroll(self._trust.current)
-        self._is_started = True
+        self._is_running = True
         self._tasks.supervise(self._watch_enrollments, name="enrollments")
         if hosts := tuple(restored):
             self._execute(self._pool.restore(hosts, self._now(), time.time()))
@@ -203,7 +202,7 @@ class Discovery:
 
     async def stop(self) -> None:
         """Stop all tasks and verifications. The NATS client keeps running."""
-        self._is_started = False
+        self._is_running = False
         self._queued_verifications.clear()
         for timer in (self._flush_timer, self._start_timer):
             if timer is not None:
@@ -215,10 +214,6 @@ class Discovery:
         self._execute(self._pool.suspect(host_id, self._now()))
 
     # --- inputs
-
-    @property
-    def _is_running(self) -> bool:
-        return self._is_started
 
     def _now(self) -> float:
         """Return the monotonic time, first notifying the pool if this process has stalled.
