@@ -11,6 +11,7 @@ from typing import Final
 
 from aiohttp import web
 from aiohttp.typedefs import Handler
+lazy import brotli
 
 from smartgw.base.permissions import Permission
 from smartgw.control.api.access import AccessGuard
@@ -33,6 +34,13 @@ _CONTENT_TYPES: Final = {
     ".svg": "image/svg+xml",
     ".woff2": "font/woff2",
 }
+_ENCODERS: Final[dict[str, Callable[[bytes], bytes]]] = {
+    # A higher quality saves under 1%, and takes up to fourteen times as long.
+    "br": lambda plain: brotli.compress(plain, quality=5, lgwin=18),
+    "gzip": lambda plain: gzip.compress(plain, 6, mtime=0),
+    "": lambda plain: plain,
+}
+"""The content codings in order of preference. Browsers accept `br` only from secure origins."""
 _FOLDER: Final = Path(__file__).parent / "files"
 FILES: Final = {
     path.relative_to(_FOLDER).as_posix(): path
@@ -140,9 +148,8 @@ async def _redeem_code(request: web.Request, sign_in: DashboardSignIn) -> web.Re
 
 @dataclass(frozen=True, slots=True)
 class _Content:
-    plain: bytes
-    compressed: bytes
-    digest: str
+    body: bytes
+    etag: str
 
 
 @cache
@@ -154,17 +161,14 @@ def _version() -> str:
     return digest.hexdigest()[:12]
 
 
-@lru_cache(maxsize=len(FILES) + 1)
-def _compress(path: Path, modified: int, version: str) -> _Content:
+@lru_cache(maxsize=(len(FILES) + 1) * len(_ENCODERS))
+def _compress(path: Path, modified: int, version: str, coding: str) -> _Content:
     """Compress each version of a file only once, because anyone may request it."""
     plain = path.read_bytes()
     if version:
         plain = plain.replace(b'="dashboard/', f'="dashboard/v-{version}/'.encode())
-    return _Content(plain, gzip.compress(plain, 6, mtime=0), sha256(plain).hexdigest()[:20])
-
-
-def _read(path: Path, version: str) -> _Content:
-    return _compress(path, path.stat().st_mtime_ns, version if path.suffix == ".html" else "")
+    digest = sha256(plain).hexdigest()[:20]
+    return _Content(_ENCODERS[coding](plain), f"{digest}-{coding}" if coding else digest)
 
 
 async def _serve_file(request: web.Request, version: str = "") -> web.StreamResponse:
@@ -172,15 +176,16 @@ async def _serve_file(request: web.Request, version: str = "") -> web.StreamResp
     path = FILES.get(request.match_info.get("name", "index.html"))
     if path is None:
         raise web.HTTPNotFound
+    coding = next(name for name in _ENCODERS if name in request.headers.get("Accept-Encoding", ""))
     # No thread: a browser's parallel requests would wait, and fill the anonymous allowance.
-    content = _read(path, version)
-    accepts_gzip = "gzip" in request.headers.get("Accept-Encoding", "")
-    etag = f"{content.digest}-gzip" if accepts_gzip else content.digest
-    headers = {**_RESPONSE_HEADERS, "ETag": f'"{etag}"'}
-    if any(tag.value == etag for tag in request.if_none_match or ()):
+    content = _compress(
+        path, path.stat().st_mtime_ns, version if path.suffix == ".html" else "", coding
+    )
+    headers = {**_RESPONSE_HEADERS, "ETag": f'"{content.etag}"'}
+    if any(tag.value == content.etag for tag in request.if_none_match or ()):
         return web.Response(status=304, headers=headers)
-    if accepts_gzip:
-        headers["Content-Encoding"] = "gzip"
+    if coding:
+        headers["Content-Encoding"] = coding
     charset = "" if path.suffix == ".woff2" else "; charset=utf-8"
     headers["Content-Type"] = _CONTENT_TYPES[path.suffix] + charset
-    return StaticResponse(request, content.compressed if accepts_gzip else content.plain, headers)
+    return StaticResponse(request, content.body, headers)

@@ -316,6 +316,16 @@ async def test_the_dashboard_is_small(visitor: DashboardClient) -> None:
     assert sum(int(response_headers["Content-Length"]) for response_headers in fields) < 300 << 10
 
 
+@pytest.mark.parametrize(
+    ("accepted", "coding"), [("gzip, deflate, br", "br"), ("gzip, deflate", "gzip"), ("", None)]
+)
+async def test_a_file_comes_in_the_best_accepted_coding(visitor, accepted, coding):
+    url = f"http://{visitor.address}/dashboard/app.css"
+    async with visitor.session.get(url, headers={"Accept-Encoding": accepted}) as response:
+        assert response.headers.get("Content-Encoding") == coding
+        assert await response.read() == pages.FILES["app.css"].read_bytes()
+
+
 def test_vendored_files_match_their_checksums() -> None:
     """The package records each file's version, license and checksum."""
     folder = Path(pages.__file__).parent / "files"
