@@ -9,6 +9,7 @@ from smartgw.cli.config import load_config
 from smartgw.cli.main import main
 from smartgw.features.apps.records import register
 from smartgw.state.disk.folder import BundleFolder, BundleWriter
+from smartgw.state.interface import BY_GATEWAY
 from smartgw.state.service import SharedState
 from smartgw_hosts.nats_client.client import NatsClient
 from tests.support.processes.servers import Nats, free_port
@@ -45,7 +46,7 @@ async def test_a_change_is_cached_without_waiting_for_the_next_checkpoint(
         await shared.start()
         try:
             await until(lambda: shared.store.live)
-            await shared.store.write(register(app_id="shop"))
+            await shared.store.write(register(app_id="shop"), intent=BY_GATEWAY)
             await until(is_cached)
         finally:
             await shared.stop()

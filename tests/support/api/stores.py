@@ -6,6 +6,7 @@ NATS behavior is covered in tests/integration/state.
 import asyncio
 import time
 from collections.abc import Callable
+from typing import NoReturn
 
 from smartgw.features.apps.queries import name_holder
 from smartgw.features.apps.records import App, app_key
@@ -35,6 +36,10 @@ class MemoryStore:
         self.reserved = {"verify": None}
         self.writes = self.resyncs = 0
         self.on_write: list[Callable[[], None]] = []
+
+    @property
+    def requests(self) -> NoReturn:
+        raise StateUnavailable("this store has no other buckets")
 
     def offset(self, offset: int) -> None:
         raise NotImplementedError

@@ -16,7 +16,7 @@ from smartgw.control.api.audit import Audit
 from smartgw.control.api.authentication import Credentials, Operator
 from smartgw.features.apps.access_config import write_access_config
 from smartgw.features.apps.queries import get_rules
-from smartgw.state.interface import Conflict, StateUnavailable
+from smartgw.state.interface import BY_GATEWAY, Conflict, StateUnavailable
 from smartgw.state.kinds import Record
 from tests.support.api import issuer as issuing
 from tests.support.api.fakes import FakeGateway
@@ -426,7 +426,7 @@ async def test_reads_work_and_writes_fail_while_nats_is_down(call: Caller) -> No
 async def test_a_write_whose_acknowledgment_was_lost(call: Caller) -> None:
     """The error says that the change may have been stored and is safe to retry."""
 
-    async def write_without_ack(record: Record, expect: int | None = None) -> Any:
+    async def write_without_ack(record: Record, expect: int | None = None, **_: object) -> Any:
         raise StateUnavailable("the answer was lost", sent=True)
 
     call.store.write = write_without_ack  # type: ignore[method-assign]
@@ -440,7 +440,7 @@ async def test_a_write_whose_acknowledgment_was_lost(call: Caller) -> None:
 async def test_a_persistent_conflict_is_reported(call: Caller) -> None:
     """A write that keeps conflicting fails and stores nothing."""
 
-    async def write_with_conflict(record: Record, expect: int | None = None) -> Any:
+    async def write_with_conflict(record: Record, expect: int | None = None, **_: object) -> Any:
         raise Conflict(7)
 
     call.store.write = write_with_conflict  # type: ignore[method-assign]
@@ -556,7 +556,11 @@ async def test_an_unwritable_audit_log_does_not_block_changes(tmp_path: Path) ->
     """The lost entry is counted, and the change still applies."""
     audit = Audit(str(tmp_path / "none" / "audit"), "g1", "east")
     await audit.record(
-        Mock(service=Operator.caller, request_id="r"), "app.create", {"app_id": "a"}, None, {}
+        Mock(service=Operator.caller, request_id="r", intent=BY_GATEWAY),
+        "app.create",
+        {"app_id": "a"},
+        None,
+        {},
     )
     audit.close()
     assert (audit.written, audit.lost) == (0, 1)
@@ -566,7 +570,7 @@ async def test_a_line_of_the_audit_log_is_bounded(tmp_path: Path) -> None:
     """An oversized record is logged without its content."""
     audit = Audit(str(tmp_path / "audit"), "g1", "east")
     await audit.record(
-        Mock(service=Operator.caller, request_id="r"),
+        Mock(service=Operator.caller, request_id="r", intent=BY_GATEWAY),
         "app.create",
         {"app_id": "a"},
         None,

@@ -73,7 +73,7 @@ async def connected_fleet(folder: Path) -> AsyncIterator[tuple[HostsFeature, Sto
         yield hosts, records
     finally:
         await cancel_and_wait(watcher)
-        await hosts.registrar.stop()
+        await hosts.tasks.close()
 
 
 async def test_a_revocation_touches_one_host(tmp_path: Path) -> None:
