@@ -314,6 +314,7 @@ class Core(Context):
         await self.tasks.close()
         self.applier.release_files()
         await self.staleness.close()
+        await self.recovery.close()
         self.readiness.stop()
         if self._refuse_timer is not None:
             self._refuse_timer.cancel()

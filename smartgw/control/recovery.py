@@ -131,6 +131,10 @@ class MemoryRecovery:
             _log.error("%s; failing the liveness check, so that it gets replaced", description)
             notify.send("WATCHDOG=trigger")
 
+    async def close(self) -> None:
+        """Leave the file to the next process."""
+        await self._file.close()
+
     def missing(self) -> list[str]:
         """Return why the gateway is not ready."""
         return [f"memory: {_name(process)} is full" for process in self._stuck]

@@ -111,6 +111,9 @@ class CredentialsFeature(Feature):
             lambda session: self._sign_outs.has_ended(session.id)
         )
 
+    async def stop(self) -> None:
+        await self._sign_outs.close()
+
     async def check(self, now: float) -> Sequence[Finding]:
         if self._sign_outs and not self.tasks.running("sign-outs"):
             self.tasks.once(self._sign_outs.retry(), name="sign-outs")

@@ -116,6 +116,10 @@ class PendingSignOuts:
                 elif store is not None and store.live:
                     await self.store(store, session)
 
+    async def close(self) -> None:
+        """Leave the file to the next process."""
+        await self._file.close()
+
     async def _save(self) -> None:
         self._file.save([*self._pending.values()])
         await self._file.flush(seconds=None)  # a restart must not bring the session back

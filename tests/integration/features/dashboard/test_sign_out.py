@@ -6,6 +6,7 @@ import pytest
 import pytest_asyncio
 
 from smartgw.control.api.authentication import Operator
+from smartgw.features.credentials.feature import CredentialsFeature
 from smartgw.features.credentials.tokens.pending_sign_outs import PendingSignOuts
 from smartgw.state.interface import StateUnavailable
 from tests.support.in_process.gateway import in_process_gateway
@@ -41,3 +42,12 @@ async def test_without_the_shared_state_the_session_still_ends_here(gateway, mon
     token = new_token(gateway)
     assert (await gateway.call("DELETE sessions/current", token=token)).status == 503
     assert (await gateway.call("GET apps", token=token)).status == 401
+
+
+async def test_a_stopped_gateway_leaves_its_files_to_the_next_process():
+    async with in_process_gateway({}) as stopped:
+        core = stopped.core
+        (credentials,) = (item for item in core.features if isinstance(item, CredentialsFeature))
+        files = credentials._sign_outs._file, core.recovery._file
+        assert not any(file._is_closed for file in files)
+    assert all(file._is_closed for file in files)
