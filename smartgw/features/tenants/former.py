@@ -22,7 +22,13 @@ from itertools import pairwise
 from typing import Final, NamedTuple
 
 from smartgw.control.context import Context
-from smartgw.control.tenants.records import DELETED_TENANTS, TENANTS, DeletedTenant, tenant_key
+from smartgw.control.tenants.records import (
+    DELETED_TENANTS,
+    TENANTS,
+    DeletedTenant,
+    is_tenant_deleted,
+    tenant_key,
+)
 from smartgw.features.apps.deleted import DELETED_APPS, DeletedApp
 from smartgw.features.apps.queries import REASSIGNED, get_app
 from smartgw.features.apps.records import APPS
@@ -169,21 +175,31 @@ def owned_since(state: ConfigState, tenant: str) -> float:
     return max((entry.time for entry in entries if entry), default=0.0)
 
 
-async def read_former_tenants(context: Context, names: Collection[str] | None) -> FormerTenants:
-    """Return the former tenants with some names, or all of them. Raises StateUnavailable.
+def is_name_in_use(state: ConfigState, tenant: str) -> bool:
+    """Return whether somebody has the name of a tenant that was once deleted."""
+    # A tenant that was deleted while suspended keeps a record, so it can get a new token.
+    return not is_tenant_deleted(state, tenant) or bool(
+        state.find_keys(APPS, BY_TENANT, tenant) or credentials_of(state, tenant)
+    )
 
-    Until its name is used again, a deleted tenant goes by that name, as for its last invoice.
+
+async def read_former_tenants(context: Context, owners: Collection[str] | None) -> FormerTenants:
+    """Return the former tenants with the names of some owners, or all. Raises StateUnavailable.
+
+    Until its name is used again, a deleted tenant goes by that name, as for its last invoice,
+    unless `owners` asks for the name with a day.
     """
     state = context.state
+    names = None if owners is None else {*map(stored_name, owners)}
+    dated = {stored_name(owner) for owner in owners or () if owner != stored_name(owner)}
     deletions: dict[str, set[float]] = {}
     if (bucket := _usage_bucket(context)) is not None:
-        for name, at in await _logged(bucket, names):
+        for name, at in await logged_deletions(bucket, names):
             deletions.setdefault(name, set()).add(at)
     for name in deletions.keys() | {*(names or ())}:
         if marker := state.stored(DeletedTenant(name).key):
             deletions.setdefault(name, set()).add(_rounded(marker.time))
-            # A tenant that was deleted while suspended keeps a record, so it can get a new token.
-            if not state.find_keys(APPS, BY_TENANT, name) and not credentials_of(state, name):
+            if name not in dated and not is_name_in_use(state, name):
                 deletions[name].remove(max(deletions[name]))
     return FormerTenants(deletions)
 
@@ -214,7 +230,7 @@ class DeletionLog:
             if bucket is not None:
                 await bucket.ensure(self._context.settings.state.replicas)
                 # A start finds every marker, and nearly all of them are logged already.
-                logged = await _logged(bucket, None) if len(unstored) > 1 else ()
+                logged = await logged_deletions(bucket, None) if len(unstored) > 1 else ()
                 for name, at in unstored.difference(logged):
                     await bucket.put(f"{_LOG}.{name}.{round(at * 1000)}", b"{}")
         except NatsUnavailable, JetStreamError, StateUnavailable:
@@ -231,7 +247,9 @@ def _usage_bucket(context: Context) -> KeyValue | None:
     return KeyValue(context.store.requests, name, BucketKind.USAGE)
 
 
-async def _logged(bucket: KeyValue, names: Collection[str] | None) -> list[tuple[str, float]]:
+async def logged_deletions(
+    bucket: KeyValue, names: Collection[str] | None
+) -> list[tuple[str, float]]:
     """Return the logged deletions of some names, or of all. Raises StateUnavailable."""
     patterns = (
         ["*"] if names is None else [name for name in names if re.fullmatch(ID_PATTERN, name)]

@@ -303,7 +303,8 @@ class UsageApi(Endpoints, tag="apps"):
 
     async def _former_tenants(self, call: ApiRequest) -> FormerTenants:
         try:
-            return await read_former_tenants(self._context, _stored_names(call))
+            owners = [call.query.tenant] if call.query.tenant else call.tenants
+            return await read_former_tenants(self._context, owners)
         except StateUnavailable as error:
             raise _try_again(error) from None
 

@@ -30,7 +30,11 @@ from smartgw.control.api.responses import (
 )
 from smartgw.control.context import Context
 from smartgw.features.apps.queries import name_holder, serving_app
-from smartgw.features.status.outages.availability import availability, unavailable_seconds
+from smartgw.features.status.outages.availability import (
+    availability,
+    total_seconds,
+    unavailable_seconds,
+)
 from smartgw.features.status.outages.derive import Derived
 from smartgw.features.status.outages.reader import Found, OutageReader
 from smartgw.features.status.outages.records import (
@@ -65,7 +69,7 @@ class OutageQuery(Period):
         max_length=80,
         examples=[""],
         description="Only this tenant's outages. For an app, the default is its current tenant. "
-        "A deleted tenant whose name is in use again is called like `acme~2027-01-31`.",
+        "Add the day of its deletion for a deleted tenant, as in `acme~2027-01-31`.",
     )
     limit: PageSize = DEFAULT_PAGE
 
@@ -97,7 +101,8 @@ class ListedOutage(Model):
     )
     served_requests: int | None = Field(
         examples=[0],
-        description="The requests that were served meanwhile. Null if version 0.2.0 recorded it.",
+        description="The requests that were served during the outage, and in the seconds in which "
+        "it began and ended. Null if version 0.2.0 recorded it.",
     )
     gateways: list[str] = Field(
         examples=[["eu-1/gw-1"]],
@@ -121,11 +126,13 @@ class OutageSummary(Model):
         description="Later than requested if the history or the app is younger, or if the period "
         "has too many outages for one response."
     )
-    until: Time = Field(description="Never in the future.")
+    until: Time = Field(
+        description="Earlier than requested if that is in the future, or after the app's deletion."
+    )
     availability: float | None = Field(
         examples=[0.999583],
-        description="The share of the period that is not `unavailable_seconds`, from 0 to 1. Null "
-        "if nothing ran in the period.",
+        description="The share of the period that is not `unavailable_seconds`, from 0 to 1. Time "
+        "in which no selected app existed does not count. Null if nothing ran in the period.",
     )
     unavailable_seconds: float = Field(
         examples=[252.0],
@@ -142,7 +149,8 @@ class OutageSummary(Model):
     )
     served_requests: int = Field(
         examples=[310],
-        description="The requests that were served while others failed, and in the minute after.",
+        description="The requests that were served while others failed, and in the minute after. "
+        "Those during an outage are in its own `served_requests`.",
     )
 
 
@@ -283,12 +291,14 @@ def _summarize(found: Found, selection: Selection) -> dict[str, Any]:
         for item in found.outages
         if selection.hostnames or not (item.outage.app_id and item.outage.name)
     ]
-    lost = unavailable_seconds(outages, found.since, found.until, found.apps)
+    seconds = total_seconds(found.running)
+    lost = sum(unavailable_seconds(outages, *span, found.apps) for span in found.running)
+    lost = min(lost, seconds)
     has_run = found.apps > 0 or found.has_records
     return {
         "since": rfc3339(found.since),
         "until": rfc3339(found.until),
-        "availability": availability(lost, found.until - found.since) if has_run else None,
+        "availability": availability(lost, seconds) if has_run else None,
         "unavailable_seconds": round(lost, 1),
         **_counts(found.requests),
     }

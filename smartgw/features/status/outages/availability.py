@@ -6,24 +6,47 @@ from collections.abc import Iterable, Sequence
 from itertools import pairwise
 
 from smartgw.features.status.outages.derive import Derived
+from smartgw.features.status.outages.records import Span
 
 
-def unavailable_seconds(outages: Iterable[Derived], since: float, until: float, apps: int) -> float:
+def union(spans: Iterable[Span]) -> list[Span]:
+    """Return the times that any of the spans covers, in order."""
+    joined: list[Span] = []
+    for start, end in sorted(spans):
+        if joined and start <= joined[-1][1]:
+            joined[-1] = joined[-1][0], max(joined[-1][1], end)
+        else:
+            joined.append((start, end))
+    return joined
+
+
+def within(spans: Iterable[Span], since: float, until: float) -> list[Span]:
+    """Return the parts of some spans that lie in a period."""
+    parts = ((max(start, since), min(end, until)) for start, end in spans)
+    return [(start, end) for start, end in parts if start < end]
+
+
+def total_seconds(spans: Iterable[Span]) -> float:
+    return sum(end - start for start, end in spans)
+
+
+def unavailable_seconds(
+    outages: Iterable[Derived], since: float, until: float, apps: float
+) -> float:
     """Return the time that an app lost in a period, or the average over several apps.
 
     Args:
         outages: Those of hostnames count against their app.
-        apps: How many apps there are, including those without outages.
+        apps: How many apps ran on average, including those without outages, or 0 if unknown.
     """
     by_app = defaultdict[str, list[Derived]](list)
     for item in outages:
         if item.loss:
             by_app[item.outage.app_id].append(item)
     downtimes = by_app.pop("", [])
-    apps = max(1, apps, len(by_app))
-    total = (apps - len(by_app)) * _seconds(downtimes, since, until)
-    total += sum(_seconds(own + downtimes, since, until) for own in by_app.values())
-    return total / apps
+    shared = _seconds(downtimes, since, until)
+    further = sum(_seconds(own + downtimes, since, until) - shared for own in by_app.values())
+    return shared + further / max(1, apps or len(by_app))
 
 
 def availability(lost_seconds: float, seconds: float) -> float | None:

@@ -88,8 +88,6 @@ def _counts(counts: ListedOutage | OutageSummary) -> str:
     text = f"{failed:,} failed request{'' if failed == 1 else 's'}"
     if abandoned := counts.get("abandoned_requests"):
         text += f" ({abandoned:,} abandoned)"
-    if served := counts.get("served_requests"):
-        text += f", {served:,} served meanwhile"
     return text
 
 
@@ -103,6 +101,8 @@ def _heading(outage: ListedOutage) -> str:
     facts = [f"{subject} {outage['state']} for {duration(outage['duration_seconds'])}"]
     if outage["failed_requests"] is not None:
         facts.append(_counts(outage))
+    if served := outage.get("served_requests"):
+        facts.append(f"{served:,} served (counting the seconds in which it began and ended)")
     return f"{_shown(outage['start'])} UTC to {end}: {', '.join(facts)}"
 
 

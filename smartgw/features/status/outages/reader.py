@@ -15,6 +15,7 @@ from smartgw.control.api.operations import Reply
 from smartgw.control.api.relay import ReadCall, gateway_query
 from smartgw.control.api.responses import ApiError
 from smartgw.control.context import Context
+from smartgw.features.status.outages.availability import union, within
 from smartgw.features.status.outages.derive import Derived, derive
 from smartgw.features.status.outages.records import (
     MAX_PER_ANSWER,
@@ -23,6 +24,7 @@ from smartgw.features.status.outages.records import (
     Outage,
     Requests,
     Selection,
+    Span,
 )
 from smartgw.features.status.outages.service import OutageRecording
 from smartgw.features.tenants.former import (
@@ -48,8 +50,9 @@ class Found:
     Attributes:
         outages: Newest first.
         since, until: The part of the selected period about which everything is known.
+        running: The parts of that in which any of the selected apps was past its setup.
         requests: The counts of the selected period, also outside of outages.
-        apps: How many of the selected apps are past their setup.
+        apps: How many of them were, on average.
         is_truncated: Older records did not fit in the gateways' answers.
         missing: The gateways that did not answer.
     """
@@ -57,8 +60,9 @@ class Found:
     outages: Sequence[Derived]
     since: float
     until: float
+    running: Sequence[Span]
     requests: Requests
-    apps: int
+    apps: float
     recorded_since: float | None
     is_truncated: bool
     is_complete: bool
@@ -99,11 +103,11 @@ class OutageReader:
 
     async def _former_tenants(self, owners: Collection[str] | None) -> tuple[FormerTenants, bool]:
         """Also return whether the result is certain. Without NATS, it errs toward showing less."""
-        names = None if owners is None else {*map(stored_name, owners)}
         with contextlib.suppress(StateUnavailable, TimeoutError):
             async with asyncio.timeout(_FORMER_TENANTS_SECONDS):
-                return await read_former_tenants(self._context, names), True
-        changed = {name: owned_since(self._context.state, name) for name in names or ()}
+                return await read_former_tenants(self._context, owners), True
+        names = map(stored_name, owners or ())
+        changed = {name: owned_since(self._context.state, name) for name in names}
         deletions = {name: [at] for name, at in changed.items() if at}
         return FormerTenants(deletions), not deletions
 
@@ -183,22 +187,26 @@ def combine(
         if _overlaps(item.outage, max(selection.since, horizon), selection.until)
     ]
     began = min((item.recorded_since for item in histories.values()), default=None)
-    running = [item.running_since for item in histories.values() if item.running_since is not None]
-    starts = [item.outage.start for item in outages if item.outage.app_id]
+    spans = union(span for item in histories.values() for span in item.running) or [(0.0, now)]
+    # An app can be suspended before it has ever worked.
+    first = min([spans[0][0], *(item.outage.start for item in outages if item.outage.app_id)])
+    spans[0] = first, spans[0][1]
     tenures = [former.tenure(owner) for owner in selection.tenants or ()] or [(0.0, now)]
     until = min(now, selection.until, max(end for _, end in tenures))
     since = max(
         selection.since,
         horizon,
         now if began is None else began,
-        min(running + starts) if running else 0.0,
         min(start for start, _ in tenures),
     )
+    if running := within(spans, since, until):
+        since, until = running[0][0], running[-1][1]
     uncounted = Requests(failed=sum(item.outage.failed for item in outages))
     return Found(
         outages=outages,
         since=min(since, until),
         until=until,
+        running=running,
         requests=Requests.of([uncounted, *(item.requests for item in histories.values())]),
         apps=max((item.apps for item in histories.values()), default=0),
         recorded_since=began,

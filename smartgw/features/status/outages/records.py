@@ -135,6 +135,19 @@ class Interval(NamedTuple):
 type IntervalKey = tuple[str, str, float, str]
 
 
+type Span = tuple[float, float]
+"""A start and an end."""
+
+
+class Lifetime(NamedTuple):
+    """The time from an app's first working moment until it was deleted or left its tenant."""
+
+    app_id: str
+    tenant: str
+    start: float
+    end: float
+
+
 def worse(first: OutageState, second: OutageState) -> OutageState:
     return max(first, second, key=SEVERITY.index)
 
@@ -170,8 +183,8 @@ class GatewayHistory(ReportModel):
         intervals: Those in and around the period.
         requests: The sum of the intervals that overlap the period.
         complete_since: Records before this time did not fit in the answer.
-        apps: How many of the selected apps are past their setup.
-        running_since: When the first of them got there.
+        running: When any of the selected apps was past its setup, in order.
+        apps: How many of them were, on average over that part of the period.
     """
 
     model_config = ConfigDict(defer_build=True)
@@ -181,5 +194,5 @@ class GatewayHistory(ReportModel):
     intervals: Sequence[Interval] = ()
     requests: Requests = Requests()
     complete_since: float = 0.0
-    apps: int = 0
-    running_since: float | None = None
+    running: Sequence[Span] = ()
+    apps: float = 0.0

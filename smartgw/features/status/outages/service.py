@@ -34,6 +34,7 @@ from smartgw.features.status.outages.periods import (
 from smartgw.features.status.outages.records import (
     SUSPENSIONS,
     GatewayHistory,
+    Lifetime,
     Outage,
     Selection,
 )
@@ -100,8 +101,8 @@ class OutageRecording:
         self._startup: Outage | None = None
         self._deferred: dict[Subject, Status | None] = {}
         """The latest statuses from while the gateway could not tell its own faults from others'."""
-        self._has_run: dict[str, str] = {}
-        """The tenant of each app that is past its setup."""
+        self._has_run: dict[str, tuple[str, float]] = {}
+        """The tenant of each app that is past its setup, and since when."""
         self._chosen: set[str] = set()
         """The apps whose state is intended, so that their failed requests are no outage."""
         self._uncounted: deque[tuple[Mapping[str, Outcomes], float]] = deque(maxlen=_MAX_UNCOUNTED)
@@ -147,7 +148,7 @@ class OutageRecording:
         try:
             async with asyncio.timeout(_READ_SECONDS):
                 await self._store_latest()
-                history = await self._in_thread(lambda: self._store.find(selection))
+                history = await self._in_thread(lambda: self._store.find(selection, time.time()))
         except _STORE_ERRORS as error:
             _log.warning("cannot read the history of outages: %s", str(error) or "timed out")
             return None
@@ -201,7 +202,7 @@ class OutageRecording:
             yield
             self._has_served |= outcomes.served.count > 0
             is_down = periods.is_down(app_id)
-            tenant = self._context.apps.tenant(app_id) if is_down else self._has_run.get(app_id)
+            tenant = self._context.apps.tenant(app_id) if is_down else self._ran_for(app_id)
             if tenant is not None and app_id not in self._chosen:
                 is_failing = is_down or app_id in failing_elsewhere
                 self._counter.add(app_id, tenant, outcomes, now, is_failing=is_failing)
@@ -231,13 +232,13 @@ class OutageRecording:
             self._forget(periods, app_id)
             return
         if after is not None and not hostname:
-            if self._has_run.get(app_id) != tenant and self._is_past_setup(app_id, after):
-                self._has_run[app_id] = tenant
-                self._batch.apps[app_id] = tenant, now
+            if self._ran_for(app_id) != tenant and self._is_past_setup(app_id, after):
+                self._end_lifetime(app_id, now)
+                self._has_run[app_id] = self._batch.apps[app_id] = tenant, now
             self._chosen.discard(app_id)
             if is_chosen(after, is_temporary=apps.is_temporary(app_id)):
                 self._chosen.add(app_id)
-            is_in_setup = self._has_run.get(app_id) != tenant and after.reason not in SUSPENSIONS
+            is_in_setup = self._ran_for(app_id) != tenant and after.reason not in SUSPENSIONS
             if is_in_setup or app_id in self._chosen:
                 after = None
         periods.observe(subject, tenant, before, after, now)
@@ -254,8 +255,17 @@ class OutageRecording:
         periods.forget(app_id, time.time())
         self._counter.forget(app_id)
         self._chosen.discard(app_id)
-        if self._has_run.pop(app_id, None) is not None:
+        self._end_lifetime(app_id, time.time())
+
+    def _ran_for(self, app_id: str) -> str | None:
+        """Return the tenant for which an app is past its setup."""
+        return known[0] if (known := self._has_run.get(app_id)) else None
+
+    def _end_lifetime(self, app_id: str, end: float) -> None:
+        if (known := self._has_run.pop(app_id, None)) is not None:
+            tenant, start = known
             self._batch.apps[app_id] = None
+            self._batch.past_apps.append(Lifetime(app_id, tenant, start, max(start, end)))
 
     # ---- once a second ----
 
@@ -309,7 +319,8 @@ class OutageRecording:
             self._context.monitor.history.restore(problems, self._resumed_at)
         whole = (item for item in previous.interrupted if item.app_id and not item.name)
         self._context.extensions.statuses.resume_outages(
-            {item.app_id: item.start for item in whole}, previous.apps
+            {item.app_id: item.start for item in whole},
+            {app_id: tenant for app_id, (tenant, _) in previous.apps.items()},
         )
 
     async def _forget_deleted(self) -> None:
@@ -458,6 +469,7 @@ class OutageRecording:
         context = self._context
         async for app_id in slices.sliced(list(self._has_run) if context.shared.loaded else ()):
             if self._periods is not None and context.apps.tenant(app_id) is None:
+                self._end_lifetime(app_id, self._last_alive)
                 self._forget(self._periods, app_id)
 
     async def _write_last(self) -> None:

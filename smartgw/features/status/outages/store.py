@@ -1,7 +1,8 @@
 """The SQLite file with a gateway's outages, problems, events and last failed requests.
 
 The table `outages` has the periods in which a status was down, and `intervals` has the counts of
-requests. Version 0.2.0 uses the same file, and leaves `intervals` alone.
+requests. `apps` has the apps that are past their setup, and `past_apps` those that are gone.
+Version 0.2.0 uses the same file, and leaves `intervals` and `past_apps` alone.
 
 Every method blocks, may raise `sqlite3.Error` or OSError, and must run on the same thread.
 """
@@ -19,6 +20,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from smartgw.control.health.events import MAX_EVENTS
+from smartgw.features.status.outages.availability import total_seconds, union, within
 from smartgw.features.status.outages.derive import QUIET_SECONDS, condense
 from smartgw.features.status.outages.downtime import Ending
 from smartgw.features.status.outages.records import (
@@ -27,10 +29,12 @@ from smartgw.features.status.outages.records import (
     GatewayHistory,
     Interval,
     IntervalKey,
+    Lifetime,
     Outage,
     OutageKey,
     Requests,
     Selection,
+    Span,
 )
 
 FILE_NAME: Final = "outages.db"
@@ -39,6 +43,9 @@ MAX_PER_SUBJECT: Final = 500
 MAX_OUTAGES: Final = 300_000
 MAX_INTERVALS_PER_APP: Final = 4_000
 MAX_INTERVALS: Final = 500_000
+MAX_PAST_APPS: Final = 100_000
+_MAX_SPANS: Final = 200
+"""The limit for `GatewayHistory.running`. The gaps between older spans count as running."""
 _MAX_READ: Final = 20_000
 """The intervals that a query for several apps reads."""
 _READ_MARGIN_SECONDS: Final = 86_400.0
@@ -61,6 +68,10 @@ CREATE TABLE IF NOT EXISTS intervals (
 CREATE INDEX IF NOT EXISTS intervals_by_tenant ON intervals (tenant, start);
 CREATE TABLE IF NOT EXISTS apps (app_id TEXT PRIMARY KEY, tenant TEXT, since REAL) WITHOUT ROWID;
 CREATE INDEX IF NOT EXISTS apps_by_tenant ON apps (tenant, since);
+CREATE TABLE IF NOT EXISTS past_apps (
+    app_id TEXT, tenant TEXT, start REAL, "end" REAL, PRIMARY KEY (app_id, tenant, start)
+) WITHOUT ROWID;
+CREATE INDEX IF NOT EXISTS past_apps_by_tenant ON past_apps (tenant, start);
 CREATE TABLE IF NOT EXISTS events (number INTEGER PRIMARY KEY, event BLOB);
 CREATE TABLE IF NOT EXISTS notes (name TEXT PRIMARY KEY, value);
 """
@@ -84,6 +95,7 @@ class Batch:
     outages: dict[OutageKey, Outage] = field(default_factory=dict)
     intervals: dict[IntervalKey, Interval | None] = field(default_factory=dict)
     apps: dict[str, tuple[str, float] | None] = field(default_factory=dict)
+    past_apps: list[Lifetime] = field(default_factory=list)
     events: dict[int, bytes] = field(default_factory=dict)
     requests: bytes | None = None
     problems: bytes | None = None
@@ -95,6 +107,7 @@ class Batch:
             outages=self.outages | later.outages,
             intervals=self.intervals | later.intervals,
             apps=self.apps | later.apps,
+            past_apps=[*self.past_apps, *later.past_apps][-MAX_PAST_APPS:],
             events=dict([*(self.events | later.events).items()][-MAX_EVENTS:]),
             requests=later.requests or self.requests,
             problems=later.problems or self.problems,
@@ -107,14 +120,14 @@ class Previous:
 
     Attributes:
         interrupted: The outages that were ongoing. They now end at `last_alive`.
-        apps: The tenant of each app that is past its setup.
+        apps: The tenant of each app that is past its setup, and since when.
     """
 
     ending: Ending
     last_alive: float
     recorded_since: float
     interrupted: Sequence[Outage]
-    apps: dict[str, str]
+    apps: dict[str, tuple[str, float]]
     events: Sequence[bytes]
     requests: bytes
     problems: bytes
@@ -152,7 +165,7 @@ class OutageStore:
             notes = dict(database.execute("SELECT name, value FROM notes"))
             if notes.get("gateway") != gateway:
                 # Two gateways that start from copies of one directory would count failures twice.
-                for table in ("outages", "intervals", "apps", "events", "notes"):
+                for table in ("outages", "intervals", "apps", "past_apps", "events", "notes"):
                     database.execute(f"DELETE FROM {table}")
                 notes = {"gateway": gateway, "recorded_since": now}
                 self._note(notes)
@@ -170,7 +183,7 @@ class OutageStore:
             last_alive=last_alive,
             recorded_since=self._recorded_since,
             interrupted=interrupted,
-            apps=dict(database.execute("SELECT app_id, tenant FROM apps")),
+            apps={app: (tenant, since) for app, tenant, since in database.execute(_APPS_SINCE)},
             events=[event for (event,) in events],
             requests=notes.get("requests", b"[]"),
             problems=notes.get("problems", b""),
@@ -209,6 +222,7 @@ class OutageStore:
                     database.execute("DELETE FROM apps WHERE app_id = ?", (app_id,))
                 else:
                     database.execute("REPLACE INTO apps VALUES (?, ?, ?)", (app_id, *known))
+            database.executemany("REPLACE INTO past_apps VALUES (?, ?, ?, ?)", batch.past_apps)
             if batch.events:
                 database.executemany("REPLACE INTO events VALUES (?, ?)", batch.events.items())
                 database.execute(
@@ -229,8 +243,13 @@ class OutageStore:
         """Delete what has expired, and then shrink the largest tenants' largest apps."""
         database = self._database
         with database:
-            for table in ("outages", "intervals"):
+            for table in ("outages", "intervals", "past_apps"):
                 database.execute(f'DELETE FROM {table} WHERE "end" < ?', (now - RETENTION_SECONDS,))
+            database.execute(
+                'DELETE FROM past_apps WHERE "end" <= '
+                '(SELECT "end" FROM past_apps ORDER BY "end" DESC LIMIT 1 OFFSET ?)',
+                (MAX_PAST_APPS,),
+            )
             for app, keep in self._cuts("outages", max_outages):
                 self._trim(_APP, app, keep)
             query = "SELECT app_id, tenant FROM intervals GROUP BY 1, 2 HAVING count(*) > ?"
@@ -239,7 +258,7 @@ class OutageStore:
             for app, keep in self._cuts("intervals", max_intervals):
                 self._shrink(app, keep)
 
-    def find(self, selection: Selection) -> GatewayHistory:
+    def find(self, selection: Selection, now: float = math.inf) -> GatewayHistory:
         """Return the newest selected records, with the downtime of gateways that concerned them."""
         owned, owners = _owned(selection)
         found: list[Outage] = []
@@ -252,17 +271,38 @@ class OutageStore:
             values = (selection.app_id, *owners)
             found += self._select(f"{where} AND name = ''" if names else where, values, selection)
             history = self._find_requests(where, values, selection, found)
-            query = f"SELECT count(*), min(start) FROM ({_APPS_SINCE}) WHERE {where}"
-            history["apps"], since = self._database.execute(query, values).fetchone()
-            history["running_since"] = since
+            running, apps = self._find_running(where, values, selection, now)
+            history |= {"running": running, "apps": apps}
             if selection.tenants is None and not selection.app_id:
-                since = 0.0
-            if since is not None:
-                found += self._select("app_id = '' AND start >= ?", (since,), selection)
+                running = [(0.0, math.inf)]
+            if running:
+                extent = running[0][0], running[-1][1]
+                found += self._select("app_id = '' AND start BETWEEN ? AND ?", extent, selection)
         found.sort(key=lambda outage: outage.start, reverse=True)
         return GatewayHistory(
             outages=found[: selection.limit], recorded_since=self._recorded_since, **history
         )
+
+    def _find_running(
+        self, where: str, values: Sequence[object], selection: Selection, now: float
+    ) -> tuple[list[Span], float]:
+        """Return `running` and `apps` of a `GatewayHistory`."""
+        since, until = selection.since, min(selection.until, now)
+        query = f'SELECT start, "end" FROM past_apps WHERE {where}'
+        past = self._database.execute(query, values).fetchall()
+        first, app_seconds = self._database.execute(
+            "SELECT min(start), total(max(0, ? - max(start, ?))) "
+            f"FROM ({_APPS_SINCE}) WHERE {where}",
+            (until, since, *values),
+        ).fetchone()
+        app_seconds += total_seconds(within(past, since, until))
+        spans = union(past if first is None else [*past, (first, max(first, selection.until))])
+        seconds = total_seconds(within(spans, since, until))
+        # A span outside the period tells it apart from one about which nothing is known.
+        spans = [span for span in spans if within([span], since, until)] or spans[-1:]
+        if len(spans) > _MAX_SPANS:
+            spans = [(spans[0][0], spans[-_MAX_SPANS][1]), *spans[1 - _MAX_SPANS :]]
+        return spans, app_seconds / seconds if seconds else 0.0
 
     def _find_requests(
         self, where: str, values: Sequence[object], selection: Selection, periods: list[Outage]

@@ -2,6 +2,7 @@
 
 import asyncio
 import re
+from datetime import UTC, datetime
 
 import pytest
 
@@ -75,6 +76,13 @@ async def test_a_customers_outages_outlast_them_but_are_not_their_namesakes(caps
             gateway, "GET outages?tenant=acme", lambda body: body["outages"][0]["end"]
         )
         assert listed(kept) == [("acme", "fixed_error", 3)]
+        assert kept["summary"]["since"] == body["summary"]["since"]
+        assert (await gateway.ok("GET outages?app=shop"))["summary"] == kept["summary"]
+        deleted_at = gateway.core.state.stored("deleted_tenants.acme").time
+        dated = f"acme~{datetime.fromtimestamp(deleted_at, UTC).date()}"
+        assert listed(await gateway.ok(f"GET outages?tenant={dated}")) == [
+            (dated, "fixed_error", 3)
+        ]
 
         await gateway.ok("PUT tenants/acme?force=true", {})
         await start_app(gateway, "shop", tenant="acme")

@@ -177,6 +177,7 @@ async def test_a_new_tenant_is_neither_shown_nor_billed_the_usage_of_its_namesak
         await billed(gateway, {"acme": 2}, "tenant=acme")  # for the last invoice
         deleted_at = gateway.core.state.stored("deleted_tenants.acme").time
         former = f"acme~{datetime.fromtimestamp(deleted_at, UTC).date()}"
+        await billed(gateway, {former: 2}, f"tenant={former}")
         token = await add_customer(gateway)
         await gateway.request("GET /", host=f"shop.{BASE_DOMAIN}")
         await check(gateway)

@@ -12,8 +12,9 @@ import pytest
 
 from smartgw.control.health.heartbeat import MAX_BYTES
 from smartgw.control.live_status import LiveState, Status
-from smartgw.features.status.outages.api import hostname_in
+from smartgw.features.status.outages.api import _describe, _summarize, hostname_in
 from smartgw.features.status.outages.availability import availability, unavailable_seconds
+from smartgw.features.status.outages.cli import _lines
 from smartgw.features.status.outages.derive import derive
 from smartgw.features.status.outages.downtime import Ending, downtime, downtime_before_start
 from smartgw.features.status.outages.intervals import IntervalCounter
@@ -24,6 +25,7 @@ from smartgw.features.status.outages.records import (
     RETENTION_SECONDS,
     GatewayHistory,
     Interval,
+    Lifetime,
     Outage,
     OutageKey,
     Requests,
@@ -472,3 +474,54 @@ def test_other_apps_add_no_work_to_a_query(store: OutageStore, fields: dict[str,
 )
 def test_a_pasted_url_names_its_hostname(text: str) -> None:
     assert hostname_in(text) == DOMAIN
+
+
+@pytest.mark.parametrize(
+    ("fields", "period", "expected"),
+    [
+        ({"app_id": "shop"}, (100, 200), 0.5),
+        ({"app_id": "shop", "since": 175}, (175, 200), 0),
+        ({"app_id": "shop", "since": 300}, (300, 1000), None),
+        ({"app_id": "back"}, (300, 1000), 0.9),
+        ({"tenants": ("acme",)}, (100, 1000), 0.8),
+    ],
+    ids=["deleted", "its end", "after it", "created again", "average"],
+)
+def test_only_the_time_in_which_apps_existed_counts(
+    store: OutageStore, fields: dict[str, Any], period: tuple[int, int], expected: float | None
+) -> None:
+    lifetimes = {"shop": (100, 200), "back": (300, 400), "brief": (300, 350)}
+    put(
+        store,
+        outage(150, 200),
+        outage(300, 320, "back"),
+        downtime("a", "gateway_stopped", 500, 600),
+        apps={"back": ("acme", 900)},
+        past_apps=[Lifetime(app, "acme", *span) for app, span in lifetimes.items()],
+    )
+    selection = Selection(**{"since": 0, "until": 2000, **fields})
+    answer = GatewayHistory.model_validate_json(store.find(selection, 1000).model_dump_json())
+    found = combine({"a": answer}, selection, FormerTenants({}), 1000)
+    assert (found.since, found.until) == period
+    assert _summarize(found, selection)["availability"] == pytest.approx(expected, abs=2e-6)
+
+
+def test_the_lifetime_of_a_deleted_app_survives_a_restart_and_expires(store: OutageStore) -> None:
+    put(store, past_apps=[Lifetime("shop", "acme", 1, 2)])
+    assert store.open("a", 10).apps == {}
+    assert read(store, app_id="shop").running == [(1, 2)]
+    store.prune(RETENTION_SECONDS + 10)
+    assert not store.find(Selection(since=0, until=10)).running
+
+
+def test_served_requests_are_shown_only_with_the_time_that_they_cover(store: OutageStore) -> None:
+    put_intervals(store, [errors(100, 150, 90, served=7), calm(151, 200, 6)])
+    found, selection = read(store), Selection(since=0, until=1e7)
+    response: Any = {
+        "outages": [_describe(item, 1e7, with_gateways=False) for item in found.outages],
+        "summary": _summarize(found, selection),
+        "recorded_since": None,
+    }
+    heading, *rest = _lines(response, {})
+    assert heading.endswith("7 served (counting the seconds in which it began and ended)")
+    assert rest[-1] == "Unavailable for 50 s, 90 failed requests."

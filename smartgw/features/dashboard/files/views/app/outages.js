@@ -199,6 +199,8 @@ export function outagesCard(history) {
     Date.parse(recorded_since) > period.since &&
       `The history begins at ${dateTime(recorded_since)}.`,
     truncated && "Older outages are not shown.",
+    rows.some((/** @type {any} */ row) => row.served_requests) &&
+      "Served requests include the seconds in which an outage began and ended.",
     rows.length < outages.length &&
       `The table has the newest ${MAX_LISTED}. Choose a day for more.`,
   ];
