@@ -58,6 +58,10 @@ _REFUSALS: Final = {
         "a machine that has them, or repeat an interrupted restore where it began. To discard "
         "them, pass --force"
     ),
+    ForceReason.NAMESAKE: (
+        "nothing was written, because a tenant would receive the apps or credentials of a "
+        "deleted one with its name. If both are the same customer, pass --force"
+    ),
     ForceReason.LIVE_DATA: (
         "nothing was written, because the restore would change live data in {in_use}. "
         "Pass --force to replace it, or choose buckets with --only"
@@ -95,7 +99,6 @@ def run(args: argparse.Namespace) -> int:
         if args.file is None or args.only:
             args.usage_error("--reopen needs FILE, and cannot be combined with --only")
         args.only = [BucketKind.STATE.label]
-        args.force = True  # naming the records is the confirmation
     settings = load_settings(args)
     with nullcontext() if args.file is None else open_backup(args) as file:
         backup = None if file is None else file.read()
@@ -135,10 +138,12 @@ async def _restore(
     sources = await choose_sources(client, settings, request)
     plan = make_plan(sources, time.time())
     result = _show_plan(client, sources, plan, args)
+    # Naming the records confirms everything but a change of their owner.
+    is_confirmed = args.force or (args.reopen and not plan.has_namesakes)
     if args.dry_run:
         advice = " The restore needs --force." if plan.force_reasons else ""
         _print_progress(args, f"Nothing was written.{advice}")
-    elif plan.force_reasons and not args.force:
+    elif plan.force_reasons and not is_confirmed:
         in_use = " and ".join(map(client.name, plan.in_use))
         raise CommandError(_REFUSALS[plan.force_reasons[0]].format(in_use=in_use))
     else:

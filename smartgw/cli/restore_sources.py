@@ -13,6 +13,7 @@ from smartgw.client.errors import CommandError
 from smartgw.features.changes.backup.archive import Backup, BackupError, BucketSnapshot, Records
 from smartgw.features.changes.backup.client import BucketClient, DamagedBucket, without_deletions
 from smartgw.features.changes.backup.kept import with_reopened
+from smartgw.features.changes.backup.namesakes import reused_names
 from smartgw.features.changes.backup.plan import Sources, Target
 from smartgw.features.changes.backup.restore import (
     has_lost_all_apps,
@@ -77,6 +78,10 @@ async def choose_sources(
         may_discard = not request.from_gateway if backup is None else is_confirmed(state.live)
         if not may_discard:
             remnants = await _read_remnants(client, state)
+    reused: frozenset[str] = frozenset()
+    if backup is not None and BucketKind.STATE in chosen and served.records:
+        with suppress(BackupError):  # a broken usage bucket must not prevent a restore
+            reused = reused_names(await client.deleted_tenants(), backup, served.records)
     return Sources(
         targets,
         backup,
@@ -84,6 +89,7 @@ async def choose_sources(
         served=served,
         remnants=remnants,
         may_reopen=bool(request.reopen) or _is_rebuild(request.config),
+        reused_names=reused,
     )
 
 

@@ -97,6 +97,31 @@ def test_a_restore_revives_a_credential_only_on_request(
     wait_until(lambda: api.request("DELETE", "/api/v3/tokens/revoked").status < 300)
 
 
+def test_a_former_customers_token_is_not_reopened_for_their_namesake_unasked(
+    machine: InstalledMachine, tmp_path: Path
+) -> None:
+    file = str(tmp_path / "backup")
+    _succeeds(machine.run("tenants", "create", "initech"))
+    machine.api.post("/api/v3/tokens", {"name": "initech", "tenant": "initech"})
+    _succeeds(machine.run("backup", "create", file))
+    _succeeds(machine.run("tenants", "delete", "initech"))
+    preview = ("backup", "restore", "--dry-run", "--json", file)
+    assert "in use again" not in _succeeds(machine.run(*preview))
+    _succeeds(machine.run("tenants", "create", "initech", "--force"))
+
+    wait_until(lambda: "in use again" in _succeeds(machine.run(*preview)), timeout=60)
+    (kept,) = json.loads(_succeeds(machine.run(*preview)))["kept_closed"]
+    assert "tenant initech was deleted after the backup" in kept["message"]
+    reopen = shlex.split(kept["reopen"])[1:]
+    code, _, errors = machine.run(*reopen)
+    assert (code, "the same customer, pass --force" in errors) == (1, True)
+    assert "initech" not in str(machine.api.get("/api/v3/tokens"))
+    report = json.loads(_succeeds(machine.run(*reopen, "--force", "--json")))
+    assert report["revived"] == [{"kind": "API token", "id": "initech"}]
+    # The gateway rejects writes until it has switched to the restored state.
+    wait_until(lambda: machine.api.request("DELETE", "/api/v3/tokens/initech").status < 300)
+
+
 def test_a_restore_keeps_the_zones_that_the_backup_lacks(
     machine: InstalledMachine, tmp_path: Path
 ) -> None:

@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Final
 
 from smartgw.features.changes.backup.archive import BackupError, BucketSnapshot, Records
+from smartgw.features.tenants.former import logged_deletions
 from smartgw.settings.gateway import Settings
 from smartgw.state import jetstream
 from smartgw.state.buckets import LOST_KEY, RESTORE_KEY, BucketKind
@@ -242,6 +243,10 @@ class BucketClient:
             for entry in await asyncio.gather(*map(self._buckets[kind].get, batch)):
                 if entry is not None:
                     yield entry
+
+    async def deleted_tenants(self) -> list[tuple[str, float]]:
+        """Return the name and the Unix time of each deletion of a tenant."""
+        return await logged_deletions(self._buckets[BucketKind.USAGE], None)
 
     async def missing(
         self, kind: BucketKind, keys: Set[str], live: BucketSnapshot | None

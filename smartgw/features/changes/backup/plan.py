@@ -1,12 +1,13 @@
 """Decides what `smartgw backup restore` writes, and why it needs `--force`. Does no I/O."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Set
 from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 
 from smartgw.features.changes.backup.archive import Backup, BackupError, BucketSnapshot, Records
 from smartgw.features.changes.backup.client import DamagedBucket, without_deletions
 from smartgw.features.changes.backup.kept import with_access_kept_closed
+from smartgw.features.changes.backup.namesakes import namesake_effects, with_namesake_warning
 from smartgw.features.changes.backup.restore import (
     RecordChanges,
     check_keeps_newer_records,
@@ -73,6 +74,7 @@ class Sources:
             the error that reading them raised. Empty if the operator has agreed to lose them.
         may_reopen: Whether the source is used as it is, even if it reopens access. That is so in a
             rebuild, which cannot know what was closed, and if the operator has asked for it.
+        reused_names: The tenants that were deleted after the backup, and whose names are in use.
     """
 
     targets: Mapping[BucketKind, Target]
@@ -81,13 +83,15 @@ class Sources:
     served: BucketSnapshot
     remnants: Records | BackupError
     may_reopen: bool = False
+    reused_names: Set[str] = frozenset()
 
 
 class ForceReason(Enum):
-    """What a restore would destroy."""
+    """What a restore would destroy or expose."""
 
     CHANGES_ONLY_ON_GATEWAY = auto()
     CHANGES_ONLY_IN_BUCKET = auto()
+    NAMESAKE = auto()
     LIVE_DATA = auto()
 
 
@@ -118,6 +122,7 @@ class Plan:
         writes: The buckets that have a source and are not up to date, in order.
         only_on_gateway: The number of changes since the backup that only the gateways have.
         only_in_bucket: The number of changes that this gateway lacks and the restore discards.
+        has_namesakes: Whether a tenant receives apps or credentials of a deleted one.
         kept: What has been closed since the backup, and stays closed.
         error: Why the restore is impossible even with `--force`. The plan is then incomplete.
     """
@@ -125,6 +130,7 @@ class Plan:
     writes: Mapping[BucketKind, BucketWrite]
     only_on_gateway: int = 0
     only_in_bucket: int = 0
+    has_namesakes: bool = False
     kept: list[Kept] = field(default_factory=list)
     revived: list[Revived] = field(default_factory=list)
     review: Review = field(default_factory=lambda: Review(by_cause={}))
@@ -141,6 +147,7 @@ class Plan:
         applies = {
             ForceReason.CHANGES_ONLY_ON_GATEWAY: self.only_on_gateway > 0,
             ForceReason.CHANGES_ONLY_IN_BUCKET: self.only_in_bucket > 0,
+            ForceReason.NAMESAKE: self.has_namesakes,
             ForceReason.LIVE_DATA: bool(self.in_use),
         }
         return [reason for reason in ForceReason if applies[reason]]
@@ -152,6 +159,8 @@ def make_plan(sources: Sources, now: float) -> Plan:
     state = sources.targets.get(BucketKind.STATE)
     if state and state.source and sources.backup is not None and not sources.may_reopen:
         source, kept = with_access_kept_closed(state.source, _newest_state(sources), now)
+        earlier = sources.backup.state
+        kept = [with_namesake_warning(item, earlier, sources.reused_names) for item in kept]
         targets = {**sources.targets, BucketKind.STATE: replace(state, source=source)}
         sources = replace(sources, targets=targets)
     writes = {
@@ -235,12 +244,18 @@ def _with_state_reviewed(plan: Plan, sources: Sources, now: float) -> Plan:
         served = without_deletions({**served, **discarded})
         source = with_lasting_changes(source, served)
         source = with_membership_of(source, without_deletions({**source.records, **discarded}))
+    review = review_restore(source.records, served)
+    written = (*write.changes.add, *write.changes.overwrite)
+    namesakes = [*namesake_effects(written, sources.reused_names)]
+    for effect in namesakes:
+        review.by_cause.setdefault(effect.key, []).append(effect)
     return replace(
         plan,
+        has_namesakes=bool(namesakes),
         writes={**plan.writes, BucketKind.STATE: replace(write, source=source)},
         only_in_bucket=len(discarded),
         revived=revived_credentials(source.records, served, now),
-        review=review_restore(source.records, served),
+        review=review,
     )
 
 
