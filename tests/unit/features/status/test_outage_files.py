@@ -50,3 +50,13 @@ def test_outages_that_follow_from_counts(tmp_path: Path) -> None:
         (100, 249, "down", "requests_failing", 0, 300, 0),
     ]
     assert found.requests[1:] == (330, 40)
+
+
+def test_the_lifetime_of_a_deleted_app(tmp_path: Path) -> None:
+    """This is the history above, after its app was deleted at 1,000 seconds."""
+    path = Path(shutil.copy(GOLDEN / "outages-0.3.0-2.db", tmp_path))
+    with closing(OutageStore(path)) as store:
+        began = store.open("east/gw-1", time.time()).recorded_since
+        history = store.find(Selection(since=0, until=2**32, app_id="shop"))
+    assert list(history.running) == [(began, began + 1000)]
+    assert opened(path).requests[1:] == (330, 40)
