@@ -62,12 +62,12 @@ def decode64(text: str) -> bytes:
     return data
 
 
-def valid_signature(key: bytes, signed: bytes, signature: bytes) -> bool:
-    """Return whether an Ed25519 signature over `signed` is valid (RFC 8032 5.1.7). Never raises."""
+def valid_signature(key: bytes, signature: bytes, *parts: bytes) -> bool:
+    """Return whether an Ed25519 signature of the parts is valid (RFC 8032 5.1.7). Never raises."""
     if len(key) != KEY_BYTES or len(signature) != SIGNATURE_BYTES:
         return False
     try:
-        crypto_sign_open(signature + signed, key)
+        crypto_sign_open(b"".join((signature, *parts)), key)
     except BadSignatureError:
         return False
     return True
@@ -123,7 +123,7 @@ class PublicKey:
         # A NUL would make the boundary between the context and the message ambiguous.
         if not context or b"\0" in context:
             return False
-        return valid_signature(self.value, context + b"\0" + message, signature)
+        return valid_signature(self.value, signature, context, b"\0", message)
 
     def __str__(self) -> str:
         return self.text

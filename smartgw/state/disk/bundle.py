@@ -97,7 +97,7 @@ class SignedFormat:
                 FileRejectReason.BAD_SIGNATURE,
                 "the file was modified or was not signed by this cluster's key",
             )
-        return body
+        return bytes(body)
 
     def split(self, data: bytes) -> Iterator[bytes]:
         """Split concatenated files, dropping a final file that was truncated by a crash.
@@ -113,7 +113,7 @@ class SignedFormat:
             yield data[start:end]
             start = end
 
-    def _parts(self, data: bytes) -> tuple[re.Match[bytes], bytes]:
+    def _parts(self, data: bytes) -> tuple[re.Match[bytes], memoryview]:
         head = self._head.match(data)
         if len(data) > self.max_bytes or (head is not None and int(head[3]) > self.max_bytes):
             raise SnapshotRefused(
@@ -124,7 +124,7 @@ class SignedFormat:
             if len(data) < MAX_HEADER_BYTES and b"\n" not in data and has_magic:
                 raise SnapshotRefused(FileRejectReason.TRUNCATED, f"ends after {len(data)} bytes")
             raise SnapshotRefused(FileRejectReason.MALFORMED, "the header line is invalid")
-        format_version, length, body = int(head[1]), int(head[3]), data[head.end() :]
+        format_version, length, body = int(head[1]), int(head[3]), memoryview(data)[head.end() :]
         if len(body) < length:
             raise SnapshotRefused(
                 FileRejectReason.TRUNCATED, f"the body has only {len(body)} bytes of {length}"

@@ -43,7 +43,7 @@ def test_ed25519_case(case: dict[str, Any]) -> None:
         usable = True
     except KeyRefused:
         usable = False
-    assert (usable and valid_signature(key, challenge, signature)) == (case["want"] == "accept")
+    assert (usable and valid_signature(key, signature, challenge)) == (case["want"] == "accept")
     if "key," in case["name"] or "-byte key" in case["name"] or "curve" in case["name"]:
         assert not usable
 
@@ -189,8 +189,8 @@ def test_private_key_is_exported_in_the_standard_format() -> None:
 def test_a_short_signature_cannot_borrow_bytes_from_the_message() -> None:
     signature = _ALICE.sign(b"a", b"b")
     key = _ALICE.public_key.value
-    assert valid_signature(key, b"a\0b", signature)
-    assert not valid_signature(key, signature[-1:] + b"a\0b", signature[:-1])
+    assert valid_signature(key, signature, b"a\0b")
+    assert not valid_signature(key, signature[:-1], signature[-1:] + b"a\0b")
 
 
 def test_base64_keeps_every_character_but_the_padding() -> None:
