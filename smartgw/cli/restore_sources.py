@@ -60,10 +60,10 @@ async def choose_sources(
     # Restore the state last, so that restored apps find their certificates instead of ordering new
     # ones.
     kinds = [kind for kind in reversed(DURABLE_BUCKETS) if not only or kind.label in only]
-    found = [await _read_target(client, kind, settings) for kind in kinds]
+    found = [await _read_target(client, kind, settings, backup) for kind in kinds]
     served = BucketSnapshot({})
     if found[-1].kind is BucketKind.STATE:
-        served = _served_state(found[-1], settings)
+        served = _served_state(found[-1], settings, backup)
     targets = {target.kind: _with_source(target, served, settings, request) for target in found}
     if (usage := targets.get(BucketKind.USAGE)) and usage.source is not None:
         missing = await client.missing(usage.kind, usage.source.streamed_keys, usage.live)
@@ -117,16 +117,26 @@ def _with_reopened_records(target: Target, backup: Backup, paths: Sequence[str])
     return replace(target, source=with_reopened(target.data, earlier, paths))
 
 
-async def _read_target(client: BucketClient, kind: BucketKind, settings: Settings) -> Target:
+async def _read_target(
+    client: BucketClient, kind: BucketKind, settings: Settings, backup: Backup | None
+) -> Target:
     """Return a bucket's contents and its damage. A damaged bucket counts as having no data."""
     try:
-        return Target(kind, await read_checked(client, kind, settings))
+        live = await read_checked(client, kind, settings)
     except DamagedBucket as damage:
         readable = without_deletions(damage.entries)
         markers = {key: entry for key, entry in readable.items() if not kind.is_data(key)}
         bucket = await client.info(kind)
         live = BucketSnapshot(markers, replicas=bucket.replicas if bucket else 0)
         return Target(kind, live, damage, is_repair=True)
+    return Target(kind, live and _deduplicated(kind, live, backup))
+
+
+def _deduplicated(kind: BucketKind, found: BucketSnapshot, backup: Backup | None) -> BucketSnapshot:
+    """Keep only one copy in memory of the records that have not changed since the backup."""
+    if backup is None or kind not in backup.buckets:
+        return found
+    return found.sharing_memory_with(backup.buckets[kind].records)
 
 
 async def _read_remnants(client: BucketClient, state: Target) -> Records | BackupError:
@@ -183,9 +193,11 @@ def _with_backup(
     return replace(target, source=source)
 
 
-def _served_state(state: Target, settings: Settings) -> BucketSnapshot:
+def _served_state(state: Target, settings: Settings, backup: Backup | None) -> BucketSnapshot:
     """Return the state that this gateway serves, which is its own copy if the bucket is lost."""
-    return _state_copy(settings) if state.needs_restore else state.data
+    if not state.needs_restore:
+        return state.data
+    return _deduplicated(state.kind, _state_copy(settings), backup)
 
 
 def _state_copy(settings: Settings) -> BucketSnapshot:

@@ -9,6 +9,7 @@ from unittest.mock import Mock
 import pytest
 
 from smartgw.base.encryption import Encryptor
+from smartgw.cli.restore_sources import RestoreRequest, choose_sources
 from smartgw.features.apps.queries import get_app
 from smartgw.features.apps.records import app_key, register
 from smartgw.features.changes.backup import archive, create, sources
@@ -199,6 +200,22 @@ async def test_an_interrupted_restore_is_never_served(
     assert stored.keys() == backup.records.keys()
     assert {gateway.time for gateway in stored.values()} == {1_700_000_000.25}
     await running.store.write(register(app_id="later"))
+
+
+async def test_a_restore_holds_an_unchanged_record_once(
+    gateways: StoreGroup, client: BucketClient
+) -> None:
+    store = (await gateways.add()).store
+    same, changed, added = (register(app_id=name) for name in ("same", "changed", "added"))
+    for app in (added, changed, same):
+        await store.write(app)
+    earlier = snapshot(same, register(app_id="changed", limit=5), register(app_id="deleted"))
+    request = RestoreRequest(Backup(1.0, {STATE: earlier}), False, ["state"], (), True, None)
+
+    chosen = await choose_sources(client, settings_for("nats://127.0.0.1:1"), request)
+
+    assert chosen.served.records == sources.data_of(STATE, await client.read(STATE)).records
+    assert chosen.served.records[key_of(same)].value is earlier.records[key_of(same)].value
 
 
 async def test_a_bucket_recreated_by_a_new_gateway_still_counts_as_lost(

@@ -19,7 +19,7 @@ import zlib
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Set
 from compression import zstd
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
 from pathlib import Path
 from typing import Any, BinaryIO, Final, cast
@@ -81,6 +81,17 @@ class BucketSnapshot:
     def record_count(self) -> int:
         """The number of records, including the streamed ones."""
         return len(self.records) + len(self.streamed_keys)
+
+    def sharing_memory_with(self, known: Records) -> BucketSnapshot:
+        """Return an equal snapshot that reuses the keys and values that `known` also has."""
+        records = {}
+        for entry in self.records.values():
+            other = known.get(entry.key)
+            if other is not None and other.value == entry.value:
+                records[other.key] = replace(entry, key=other.key, value=other.value)
+            else:
+                records[entry.key] = entry
+        return replace(self, records=records)
 
 
 @dataclass(frozen=True)

@@ -44,6 +44,8 @@ async def read_checked(
     """Read a bucket. Raises DamagedBucket if it lacks a change that this gateway has saved."""
     copy = None
     if kind is BucketKind.STATE and settings.state.dir is not None:
+        if await client.info(kind) is None:
+            return None
         with contextlib.suppress(OSError, SnapshotRefused, KeyFileError):
             copy = await asyncio.to_thread(_saved_revisions, settings.state.dir, settings)
     return await client.read(kind, copy)
