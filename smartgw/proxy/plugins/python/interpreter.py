@@ -161,6 +161,14 @@ def load(path: str) -> ModuleType:
     return plugin
 
 
+def report(error: Exception) -> None:
+    """Print a traceback in one write, so that the gateway's log lines cannot end up inside it."""
+    try:
+        sys.stderr.write("".join(traceback.format_exception(error)))
+    except MemoryError:
+        sys.excepthook(type(error), error, error.__traceback__)  # needs no memory
+
+
 def main(path: str, seconds: float, memory: int) -> None:
     """Serve calls until the gateway closes stdin or a call fails fatally."""
     ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
@@ -181,7 +189,11 @@ def main(path: str, seconds: float, memory: int) -> None:
         while data:
             data = data[os.write(results, data) :]
 
-    plugin = load(path)
+    try:
+        plugin = load(path)
+    except Exception as error:
+        report(error)
+        sys.exit(1)
     write_result(json.dumps([name for name in HOOKS if callable(getattr(plugin, name, None))]))
     buffer = b""
     while data := os.read(0, 1 << 18):
@@ -195,12 +207,10 @@ def main(path: str, seconds: float, memory: int) -> None:
             except Exception as error:
                 signal.setitimer(signal.ITIMER_REAL, 0)
                 result = json.dumps({"failed": type(error).__name__})
+                report(error)
                 if isinstance(error, MemoryError):
-                    sys.excepthook(type(error), error, error.__traceback__)  # needs no memory
                     write_result(result)
                     return
-                # One write, so that the gateway's log lines cannot end up inside the traceback.
-                sys.stderr.write(traceback.format_exc())
             write_result(result)
 
 
