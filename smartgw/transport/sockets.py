@@ -2,12 +2,14 @@
 
 import contextlib
 import ctypes
-import fcntl
 import select
 import socket
 import struct
 import sys
 from typing import Any, NamedTuple
+
+# The CLI loads this module with the rules, also on Windows.
+lazy import fcntl
 
 from smartgw_hosts import system
 from smartgw_hosts.http.writer import BufferedWriter
