@@ -1,5 +1,5 @@
 # Builds and signs a tagged version, and leaves a draft release for a maintainer to publish.
-# docs/features/releases.md names this file as the signer, so renaming it breaks verification.
+# docs/start/install.md names this file as the signer, so renaming it breaks verification.
 name: Release
 
 on:

@@ -42,7 +42,7 @@ def _load_provider(name: str, options: Mapping[str, str], zone: str) -> Callable
     if find_missing_extras(name):
         raise _Rejected(
             f"{name} needs more packages; add 'dns-lexicon[{name}]' on every gateway, as "
-            "described in docs/features/releases.md#add-python-packages"
+            "described in docs/start/install.md#add-python-packages"
         )
     provider_class = load_provider_module(name).Provider
     parser = argparse.ArgumentParser(add_help=False)

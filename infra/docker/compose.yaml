@@ -1,4 +1,4 @@
-# A gateway, the container agent and two apps. docs/guides/docker.md explains this file.
+# A gateway, the container agent and two apps. docs/apps/docker.md explains this file.
 #
 #   cd infra/docker
 #   docker compose up -d

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-from infra.generate import api, cli, diagnostics, rules
+from infra.generate import api, cli, diagnostics, limits, rules
 from infra.generate import settings as gateway_settings
 from infra.generate.paths import REPO
 from smartgw_hosts.protocol.challenge import (
@@ -166,6 +166,7 @@ PARTS: dict[str, dict[str, Callable[[], str]]] = {
         "schemas": api.schemas,
     },
     "reference/cli.md": {"common-options": cli.common_options, "commands": cli.commands},
+    "reference/limits.md": {"limits": limits.render},
     "reference/rules.md": {"rules": rules.render},
     "reference/settings.md": {"settings": gateway_settings.render},
     "reference/metrics.md": {
@@ -178,7 +179,7 @@ PARTS: dict[str, dict[str, Callable[[], str]]] = {
         "failures": diagnostics.failures,
     },
     "reference/problems.md": {"problems": diagnostics.problems},
-    "features/frameworks.md": {
+    "apps/frameworks.md": {
         "flask": app("flask", "flask_app.py"),
         "django-settings": app("", "django_settings.py"),
         "django": app("django", "django_app.py"),

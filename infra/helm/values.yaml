@@ -3,7 +3,7 @@
 #   helm install smartgw infra/helm --set domain=apps.example.com --set image=IMAGE
 #
 # Unknown values and misspelled settings are rejected. For a walkthrough, see
-# docs/guides/kubernetes.md. For details, see docs/features/kubernetes.md.
+# docs/kubernetes/install.md. For details, see docs/kubernetes/install.md.
 
 # Each labeled Service is served at APP.DOMAIN. Ingresses and Gateways need no domain.
 # You can add or replace the domain later. Use the same domain in every cluster.
@@ -20,7 +20,7 @@ replicas: 1
 
 gateways:
   # If false, the release has only the agents and the controller, which connect to gateways that run
-  # elsewhere. See "Several clusters" in docs/features/ingress.md.
+  # elsewhere. See "Several clusters" in docs/kubernetes/ingress.md.
   enabled: true
 
 agent:
@@ -47,7 +47,7 @@ agent:
     requests: { cpu: 100m, memory: 96Mi }
     limits: { memory: 512Mi }
 
-# Serves Ingress and Gateway API objects of the class `smartgw`. See docs/features/ingress.md.
+# Serves Ingress and Gateway API objects of the class `smartgw`. See docs/kubernetes/ingress.md.
 controller:
   enabled: false
   # One replica is the leader, and the others take over if it stops.
@@ -92,10 +92,10 @@ controller:
 #     dashboard: { public: true }  # serves the dashboard at https://api.DOMAIN
 # A shared setting is stored when you add, change or remove its value here.
 # If you set nats.servers, the gateways use your own NATS, Redis and keys, and you change shared
-# settings only with `smartgw config set`. See docs/features/manual-setup.md.
+# settings only with `smartgw config set`. See docs/operations/manual-setup.md.
 settings: {}
 
-# Policies by NAME or TENANT/NAME, as in docs/features/policies.md, such as:
+# Policies by NAME or TENANT/NAME, as in docs/routing/policies.md, such as:
 #   policies:
 #     office:
 #       plugins: [{ ip_filter: { allow: [192.0.2.0/24] } }]
@@ -132,7 +132,7 @@ https: true
 # Port 8443, for other clusters. Hosts also use it with your own NATS, or if port 443 is off or
 # your load balancer terminates TLS there.
 peers: true
-# Port 53, see docs/features/dns.md. Your load balancer must support UDP and TCP together.
+# Port 53, see docs/domains/dns.md. Your load balancer must support UDP and TCP together.
 dns: false
 
 metrics:
@@ -148,7 +148,7 @@ metrics:
     tokenSecret: ""
 
 # Forms one installation with releases in other Kubernetes clusters. See "Run gateways in each
-# cluster" in docs/features/ingress.md.
+# cluster" in docs/kubernetes/ingress.md.
 multicluster:
   # Gives each gateway its own load balancer, through which the other clusters reach it.
   enabled: false

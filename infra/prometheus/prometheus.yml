@@ -1,5 +1,5 @@
 # Scrapes the gateways' internal listeners. Bind them to a private address (listen.internal) that
-# only Prometheus and operators can reach. See docs/guides/monitoring.md.
+# only Prometheus and operators can reach. See docs/operations/monitoring.md.
 #
 # tests/e2e/project/test_prometheus.py tests this file, rules.yml and ../grafana with a real Prometheus.
 global:

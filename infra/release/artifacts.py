@@ -161,7 +161,7 @@ def _by_digest(buildah: Callable[..., str], name: str) -> str:
 
 def install_guide(source: Path) -> str:
     """Return the installation page, with links to other pages replaced by paths in the sdist."""
-    page = source.resolve() / "docs/features/releases.md"
+    page = source.resolve() / "docs/start/install.md"
 
     def as_path(link: re.Match[str]) -> str:
         target = (page.parent / link["path"]).resolve()

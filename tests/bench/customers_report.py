@@ -14,7 +14,7 @@ from smartgw.transport.memory_limit import MemoryLimit, MemorySource
 from tests.bench import publish, report
 
 DATA = "docs/assets/customers.json"
-PAGE = "docs/concepts/scaling.md"
+PAGE = "docs/operations/results.md"
 GATEWAY_MEMORY = "Gateway's memory at its peak (RSS)"
 MACHINE_MEMORY = "Machine's memory, with NATS and Valkey (PSS)"
 CHARGED_MEMORY = "Memory that the gateway counts for each customer"

@@ -21,7 +21,7 @@ from tests.chaos.installation import find_processes, find_token, retry, signal_a
 from tests.support.machines.internet import Internet, LinuxMachine, run_internet
 
 SIZES = (1, 3, 8, 16)
-PAGE = "docs/concepts/scaling.md"
+PAGE = "docs/operations/results.md"
 _CHART = "docs/assets/scaling.svg"
 _DOMAIN = "apps.example.test"
 _CLUSTERS = ("east", "west", "north", "south")

@@ -1,4 +1,4 @@
-"""Runs the setup of docs/guides/production.md as one process tree, so that all of it is measured.
+"""Runs the setup of docs/start/production.md as one process tree, so that all of it is measured.
 
 This program starts the machines with `smartgw init` and `smartgw join`, and then replaces itself
 with the tunneled host. Only the addresses, ports and two limits differ from the defaults.

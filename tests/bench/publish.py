@@ -17,8 +17,8 @@ from tests.bench.stats import Row
 
 DATA = "docs/assets/performance.json"
 CHART = "docs/assets/performance.svg"
-PAGE = "docs/concepts/performance.md"
-RECOVERY_PAGE = "docs/concepts/recovery.md"
+PAGE = "docs/operations/results.md"
+RECOVERY_PAGE = "docs/operations/results.md"
 README = "README.md"
 
 Key = tuple[str, str]

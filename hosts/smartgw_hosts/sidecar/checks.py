@@ -127,12 +127,12 @@ async def host_header_advice(dial: Dial, provider: Provider, host: str = FOREIGN
         return (
             f"rejects the Host header {host[:260]!a} with status {foreign.status}: allow that "
             "hostname in the app's settings, or add --host-header localhost "
-            "(see docs/features/frameworks.md)"
+            "(see docs/apps/frameworks.md)"
         )
     return (
         f"rejects an unknown Host header with status {foreign.status}. Unless the app's own "
         "settings already allow its public hostname, add --host-header localhost "
-        "(see docs/features/frameworks.md)"
+        "(see docs/apps/frameworks.md)"
     )
 
 

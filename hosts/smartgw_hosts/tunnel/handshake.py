@@ -129,7 +129,7 @@ HANDSHAKE_FIXES: Final = {
     HandshakeReason.DUPLICATE_HOST: COPY_FIX,
     HandshakeReason.NO_CREDENTIALS: (
         "use a tunnel by omitting --listen, or enroll the host and give it NATS credentials by "
-        "hand (see docs/features/hosts.md)"
+        "hand (see docs/apps/hosts.md)"
     ),
 }
 """Fixes for the operator. Other rejections are either retried or indicate a protocol error."""

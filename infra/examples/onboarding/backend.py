@@ -2,7 +2,7 @@
 
 Usage: python backend.py COMMAND ARGUMENT..., where each command is one of the functions below.
 Set SMARTGW_ENDPOINT and SMARTGW_TOKEN. `listen` also needs WEBHOOK_SECRET and the package
-standardwebhooks. See docs/guides/app-per-customer.md.
+standardwebhooks. See docs/customers/app-per-customer.md.
 """
 
 import inspect

@@ -18,7 +18,7 @@ Helm renders this file first, because it goes through the templates in reverse a
   {{- end }}
 {{- end }}
 {{- $controller := .Values.controller }}
-{{- $guide := "See docs/features/ingress.md#several-clusters." }}
+{{- $guide := "See docs/kubernetes/ingress.md#several-clusters." }}
 {{- if .Values.gateways.enabled }}
   {{- if $controller.caConfigMap }}
     {{- fail (printf "controller.caConfigMap needs gateways.enabled=false. %s" $guide) }}

@@ -29,6 +29,7 @@ lazy from smartgw_hosts.containers.kubernetes.source import KubernetesSource
 
 LIST_TIMEOUT: Final = 10.0
 """Seconds that --check waits for the source's first listing."""
+_PAGES: Final = {"docker": "docs/apps/docker.md", "kubernetes": "docs/kubernetes/install.md"}
 
 
 def _docker_source(host: Host) -> Source:
@@ -112,7 +113,7 @@ async def _steps(host: Host, source: Source, agent: ContainerAgent) -> AsyncGene
     """Yield the result of each check. The caller stops after the first failure."""
     inventory = await _list_once(source)
     if inventory is None:
-        fix = f"follow the advice in the log above, or see docs/guides/{host.options.source}.md"
+        fix = f"follow the advice in the log above, or see {_PAGES[str(host.options.source)]}"
         yield CheckResult(
             str(host.options.source), f"no list of containers within {LIST_TIMEOUT:g} s", fix
         )

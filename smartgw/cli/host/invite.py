@@ -62,19 +62,19 @@ examples:
   smartgw invite upgrade
 """
 
-_FIREWALL_GUIDE: Final = "docs/guides/production.md#open-the-firewall"
+_FIREWALL_GUIDE: Final = "docs/start/production.md#open-the-firewall"
 _INSTRUCTIONS = {
     None: (
         "Run this on the host, with your app's port or URL at the end. For a systemd service, put "
         "sudo in front and add --install."
     ),
     "docker": (
-        "Run this on the Docker machine, or as a container (see docs/guides/docker.md), and label "
+        "Run this on the Docker machine, or as a container (see docs/apps/docker.md), and label "
         "your containers smartgw.app=NAME. For a systemd service, put sudo in front and add "
         "--install."
     ),
     "kubernetes": (
-        "Run this in a DaemonSet with the token in a Secret (see docs/features/kubernetes.md), and "
+        "Run this in a DaemonSet with the token in a Secret (see docs/kubernetes/install.md), and "
         "label your Services smartgw.app=NAME."
     ),
 }
@@ -182,7 +182,7 @@ def _create(api: ApiClient, args: argparse.Namespace) -> CreatedJoinToken:
             "smartgw",
             "this token works only on the gateway's own machine. For other machines, set "
             "listen.https and hostnames, or listen.peers and tunnels.server_names (see "
-            "docs/features/tunnels.md).",
+            "docs/apps/tunnels.md).",
         )
     return result
 
@@ -260,7 +260,7 @@ def _upgrade(args: argparse.Namespace) -> int:
     result = connect(args).get("/api/v3/installer")
     if result["installer"] is None:
         raise CommandError(
-            "this gateway serves no installer (see docs/features/hosts.md); "
+            "this gateway serves no installer (see docs/apps/hosts.md); "
             "run ./install on that machine, in a clone or release of the gateway's version"
         )
     role = "gateway" if args.for_gateway else "host"

@@ -60,7 +60,7 @@ def engine_settings(url: str) -> list[str]:
     if systemd.is_hidden(path.resolve()) or not (status.st_gid and status.st_mode & stat.S_IWGRP):
         raise CommandError(
             f"the service's own user could not use {path}; use a system-wide socket that belongs "
-            "to a group such as docker, or run the agent as a container (see docs/guides/docker.md)"
+            "to a group such as docker, or run the agent as a container (see docs/apps/docker.md)"
         )
     return [*lines, f"SupplementaryGroups={status.st_gid}"]
 

@@ -103,7 +103,7 @@ def lost_quorum(
     else:
         step = (
             f"Either wait for {down} to return, or take over. Take over only from machines that "
-            "are really down, and read docs/guides/region-down.md first. To take over, run on "
+            "are really down, and read docs/regions/region-down.md first. To take over, run on "
             f"{successor.id}: {remove_command(membership, health.down, successor.cluster)}"
         )
     return LostQuorum(why=f"too few machines are connected ({cause})", next=step)

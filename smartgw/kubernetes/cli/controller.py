@@ -150,7 +150,7 @@ def _release(args: argparse.Namespace, api: AdminClient) -> int:
 EPILOG = """\
 The Helm chart runs this command if controller.enabled is true. It needs a token for its tenants
 with the read, write and controller permissions. Several replicas may run, and they elect a leader.
-See docs/features/ingress.md.
+See docs/kubernetes/ingress.md.
 
 examples:
   smartgw controller --service smartgw/smartgw --token-file token

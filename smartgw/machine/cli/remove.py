@@ -30,7 +30,7 @@ that it held. All gateway tokens are revoked. For a machine that still runs, use
 
 If you remove the last machines of a cluster, another cluster takes over its apps, whether they are
 pinned or not. The command lists those apps and asks first. All other apps keep their owners. If the
-command is interrupted, run it again. See docs/guides/region-down.md.
+command is interrupted, run it again. See docs/regions/region-down.md.
 
 If half or more of the machines are down, run this command as root on a survivor, and name all of
 them. Make sure that they are really down, or both sides accept writes until the network returns.

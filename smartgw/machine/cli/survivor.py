@@ -83,7 +83,7 @@ class Survivor:
             raise CommandError(
                 f"there is no quorum, and no response from {', '.join(unnamed)} either. If they "
                 "are running and only this machine is cut off, removing them splits the "
-                "installation in two, so read docs/guides/region-down.md first. If they are "
+                "installation in two, so read docs/regions/region-down.md first. If they are "
                 f"really down, start them, or name them all: {command}"
             )
 
@@ -131,7 +131,7 @@ class Survivor:
             f"Run this command on {names} instead."
             if candidates
             else "Start one of the other machines, or rebuild the installation from a backup, as "
-            "described in docs/guides/upgrade-and-backup.md."
+            "described in docs/operations/upgrade-and-backup.md."
         )
         raise CommandError(
             f'nothing was changed, because "{self.machine.id}" has no complete replica of the '

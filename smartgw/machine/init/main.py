@@ -150,7 +150,7 @@ COMMAND = Command(
             type=Path,
             help="with --restore: the key file that the first `smartgw init` created",
         ),
-        # The container image passes the hidden options. See docs/features/machines.md.
+        # The container image passes the hidden options. See docs/operations/machines.md.
         argument("--token-store", metavar="DIR", help=argparse.SUPPRESS),
         argument(
             "--agent-app",

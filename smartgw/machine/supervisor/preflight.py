@@ -39,7 +39,7 @@ _TIME_ERROR: Final = 5
 _DNS_TIMEOUT: Final = 2.0
 _SHARING_PORT_80: Final = (
     ". Certificates are validated on port 80, so that program must then forward /.well-known/ to "
-    "port N, unless you use --dns-provider; see docs/guides/migrate-from-nginx.md#share-a-machine"
+    "port N, unless you use --dns-provider; see docs/start/migrate-from-nginx.md#share-a-machine"
 )
 _SET_CLOCK: Final = "enable time synchronization with `sudo timedatectl set-ntp true`"
 

@@ -1,6 +1,6 @@
 """Failover between clusters, circuit breakers and the retry budget.
 
-The decision tables below implement docs/concepts/ownership-and-failover.md. Times are
+The decision tables below implement docs/regions/ownership-and-failover.md. Times are
 monotonic seconds.
 """
 

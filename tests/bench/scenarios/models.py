@@ -91,7 +91,7 @@ def _serve(listener: socket.socket) -> None:
 
 @contextlib.contextmanager
 def _smartgw(folder: Path, server_port: int) -> Iterator[Target]:
-    """Run the setup of docs/guides/serve-models.md, with limits that no call reaches."""
+    """Run the setup of docs/models/serve-models.md, with limits that no call reaches."""
     port = free_port()
     with installation.running(
         folder, server_port, machines=1, workers=1, ports={"https": port}
@@ -225,7 +225,7 @@ async def _measure(direct: Target, proxies: list[Target], rounds: int) -> None:
 
 
 def _report(direct: Target, proxies: list[Target]) -> None:
-    """Print the table of docs/guides/serve-models.md, and the spread of its figures."""
+    """Print the table of docs/models/serve-models.md, and the spread of its figures."""
     print(
         "| Proxy | CPU per non-streamed call | CPU per streamed call | Added time to first token |"
     )

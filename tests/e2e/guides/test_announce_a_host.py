@@ -13,7 +13,7 @@ pytestmark = [*MARKS, pytest.mark.needs("node")]
 
 def test_python_and_node_hosts_announce_themselves(operator: Operator) -> None:
     operator.install()
-    with follow("guides/announce-a-host.md") as guide:
+    with follow("apps/announce-a-host.md") as guide:
         announce_with_the_sdk(operator, guide)
         announce_with_node(operator, guide)
 
@@ -41,7 +41,7 @@ def assert_serves_only_gateways(operator: Operator, machine: str) -> None:
 
 def announce_with_the_sdk(operator: Operator, guide: Guide) -> None:
     save_join_token(operator, guide)
-    program = Guide("features/sdk.md").file("shop.py", version=1)
+    program = Guide("apps/sdk.md").file("shop.py", version=1)
     assert "aiohttp_middleware" in program
     operator.save("shop-1", "shop.py", program.replace("10.0.0.5", operator["shop-1"].address))
     start = guide.next("shop.py")

@@ -36,7 +36,7 @@ def test_a_customer_from_the_first_day_to_the_last(operator: Operator) -> None:
     add_release(machine, "/srv/releases/v1")
     add_release(machine, "/srv/releases/v2")
     add_release(machine, "/srv/releases/v3", fault="errors")
-    with follow("guides/app-per-customer.md") as guide:
+    with follow("customers/app-per-customer.md") as guide:
         operator.run(guide.next("tokens create"))
         set_up_backend(operator, guide)
         onboarding = [guide.next("sign-up"), guide.next("invite-host")]

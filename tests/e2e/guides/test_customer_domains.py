@@ -15,7 +15,7 @@ ZONE = "example.org"
 def test_customer_domains_are_served_over_https(operator: Operator) -> None:
     operator.install()
     operator.connect_app("shop", "shop-1")
-    with follow("guides/customer-domains.md") as guide:
+    with follow("domains/custom-domains.md") as guide:
         add_with_cli(operator, guide)
         etag = add_with_api(operator, guide)
         add_apex(operator, guide)

@@ -35,7 +35,7 @@ ThreadingHTTPServer(("127.0.0.1", int(sys.argv[1])), Handler).serve_forever()
 
 def test_deploys_and_previews_fail_no_request_and_raise_no_alert(operator: Operator) -> None:
     operator.install()
-    with follow("guides/deploy-without-downtime.md") as guide:
+    with follow("apps/deploys.md") as guide:
         DeployCommands.take(guide)
         deploy_with_sidecars(operator, guide)
         deploy_with_the_sdk(operator, guide)

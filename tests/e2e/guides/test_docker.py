@@ -35,7 +35,7 @@ def engine(operator: Operator) -> Engine:
 
 
 def test_labeled_containers_are_served_over_https(operator: Operator, engine: Engine) -> None:
-    with follow("guides/docker.md") as guide:
+    with follow("apps/docker.md") as guide:
         run_with_compose(guide, operator, engine)
         engine.remove_containers()
         connect_to_a_gateway(guide, operator, engine)

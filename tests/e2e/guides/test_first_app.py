@@ -15,7 +15,7 @@ def test_one_command_serves_an_app_over_https(operator: Operator) -> None:
     server = operator["gw-1"]
     pebble = operator.internet.pebble
     operator.internet.add_record("*.apps.example.com", "A", server.address)
-    with follow("tutorials/first-app.md") as guide:
+    with follow("start/first-app.md") as guide:
         guide.next("./install")  # The machine already has this checkout on its PATH.
         for fragment in ("mkdir", "echo"):
             operator.run(guide.next(fragment))

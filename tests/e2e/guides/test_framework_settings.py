@@ -1,4 +1,4 @@
-"""Real frameworks, set up as in docs/features/frameworks.md, see the client's address and URL.
+"""Real frameworks, set up as in docs/apps/frameworks.md, see the client's address and URL.
 
 Each app has two hosts behind sidecars. Clients reach it through a cluster that does not own it,
 behind an nginx that terminates TLS on its own port. The tests download the frameworks.

@@ -39,7 +39,7 @@ def test_a_pipeline_previews_applies_and_reverts_changes(operator: Operator) -> 
     operator.install()
     operator.connect_app("shop", "shop-1")
     operator.type("laptop", CREATE_REPOSITORY)
-    with follow("guides/gitops.md") as guide:
+    with follow("operations/gitops.md") as guide:
         for name in ("gateway/manager.toml", "gateway/apps/shop.toml", WORKFLOW):
             assert guide.file(name) == (EXAMPLE / name).read_text()
             operator.save("laptop", name, guide.file(name))

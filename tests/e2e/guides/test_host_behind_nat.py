@@ -17,7 +17,7 @@ def test_a_host_behind_nat_is_served_until_it_is_revoked(operator: Operator) -> 
     operator.install()
     machine = operator.internet.add_machine("shop-1", behind_nat=True)
     operator.start_app("shop-1")
-    with follow("guides/host-behind-nat.md") as guide:
+    with follow("apps/tunnels.md") as guide:
         operator.run(guide.next("smartgw invite host"))
         operator.start(guide.next("smartgw host")).wait_for(f"https://{SHOP}/")
         operator.repeat(guide.next("curl"), "shop-1")

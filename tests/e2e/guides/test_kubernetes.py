@@ -10,7 +10,7 @@ pytestmark = [pytest.mark.external, pytest.mark.timeout(900), pytest.mark.needs(
 
 
 def test_a_deployment_is_served_over_https() -> None:
-    with follow("guides/kubernetes.md") as guide, run_cloud() as cloud:
+    with follow("kubernetes/install.md") as guide, run_cloud() as cloud:
         cloud.save(guide, "smartgw.yaml")
         cloud.install(guide.next("helm install"))
         cloud.run(guide.next("statefulset/smartgw"))
@@ -39,7 +39,7 @@ def test_a_deployment_is_served_over_https() -> None:
         cloud.run(guide.next("kubectl apply"))
         cloud.repeat(guide.next("curl"), "HTTP/2 401")  # not a number in the progress meter
 
-        for command in documented_commands(section("features/kubernetes.md", "### Take a backup")):
+        for command in documented_commands(section("kubernetes/install.md", "### Take a backup")):
             cloud.run(command)
         verified = cloud.type("smartgw backup verify monday.backup --backup-key backup.key")
         assert "only the backup key" in verified

@@ -35,7 +35,7 @@ def test_live_domains_move_without_a_failed_handshake(operator: Operator) -> Non
     for machine in ("gw-1", "laptop"):
         operator.save(machine, "customers.txt", "".join(f"{name}\n" for name in DOMAINS))
 
-    with follow("guides/migrate-from-caddy.md") as guide:
+    with follow("start/migrate-from-caddy.md") as guide:
         start_caddy(operator, guide)
         visits = operator["laptop"].start(f"exec python -I -u {visitor.__file__} customers.txt")
         visits.wait_for("caddy")

@@ -39,7 +39,7 @@ def create_existing_objects(cloud: Cloud) -> None:
 
 
 def test_the_printed_values_serve_the_existing_ingress() -> None:
-    with follow("guides/migrate-from-ingress-nginx.md") as guide, run_cloud() as cloud:
+    with follow("kubernetes/migrate-from-ingress-nginx.md") as guide, run_cloud() as cloud:
         create_existing_objects(cloud)
         output = cloud.run(guide.next("import ingress"))
         report, values = output.split("# Values for the Helm chart")

@@ -161,7 +161,7 @@ def test_migrate_from_nginx(operator: Operator) -> None:
         operator.save(machine, "fullchain.pem", chain)
         operator.save(machine, "privkey.pem", key)
 
-    with follow("guides/migrate-from-nginx.md") as guide:
+    with follow("start/migrate-from-nginx.md") as guide:
         del guide.remaining[first_sharing_command(guide) :]
         migration = Migration(operator, guide)
         migration.save("old", "shop.conf")
@@ -213,7 +213,7 @@ def test_share_a_machine_with_nginx_and_then_switch(operator: Operator) -> None:
     init = Command("smartgw init --domain apps.example.com", "gw-1")
     assert "/.well-known/" in run_failing(operator, init)
 
-    with follow("guides/migrate-from-nginx.md") as guide:
+    with follow("start/migrate-from-nginx.md") as guide:
         del guide.remaining[: first_sharing_command(guide)]
         reload = guide.next("reload")
         # The reader has skipped the nginx file, so `init` must say what is missing.
@@ -257,7 +257,7 @@ def test_share_a_machine_with_nginx_and_then_switch(operator: Operator) -> None:
 
 @pytest.mark.needs("traefik", "jq")
 def test_migrate_from_traefik(operator: Operator) -> None:
-    with follow("guides/migrate-from-traefik.md") as guide:
+    with follow("start/migrate-from-traefik.md") as guide:
         migration = Migration(operator, guide)
         migration.save("old", "dynamic.yaml")
         ca = f"--certificatesresolvers.ca.acme.caserver={operator.internet.pebble.directory}"

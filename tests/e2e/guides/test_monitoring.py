@@ -36,7 +36,7 @@ web.run_app(app, host="127.0.0.1", port=4318)
 def test_metrics_alerts_logs_and_traces(operator: Operator) -> None:
     operator.install()
     operator.connect_app("shop", "shop-1")
-    with follow("guides/monitoring.md") as guide:
+    with follow("operations/monitoring.md") as guide:
         scrape(operator, guide)
         check_that_the_api_stays_protected(operator)
         fire_an_alert(operator, guide)

@@ -65,7 +65,7 @@ def test_people_and_programs_reach_a_private_app(operator: Operator) -> None:
     operator.install()
     app = operator.start_app("shop-1")
     operator["shop-1"].run("touch health manifest.json")
-    with follow("guides/private-apps.md") as guide:
+    with follow("access/private-apps.md") as guide:
         operator.run(guide.next("invite host"), f"{PASSWORD}\n")
         operator.run(guide.next("smartgw host"))
         operator.repeat(with_variables(guide.next("curl"), PASSWORD=PASSWORD), "HTTP/2 200")

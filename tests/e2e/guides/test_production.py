@@ -1,4 +1,4 @@
-"""Follows docs/guides/production.md, and then attacks and breaks the installation.
+"""Follows docs/start/production.md, and then attacks and breaks the installation.
 
 The tests share one installation and run in order.
 """

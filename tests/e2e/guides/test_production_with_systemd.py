@@ -1,4 +1,4 @@
-"""Follows docs/guides/production.md under systemd, and then restarts every machine."""
+"""Follows docs/start/production.md under systemd, and then restarts every machine."""
 
 import pytest
 

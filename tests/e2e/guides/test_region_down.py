@@ -1,4 +1,4 @@
-"""Follows docs/guides/region-down.md, with one gateway in each of two regions, 100 ms apart.
+"""Follows docs/regions/region-down.md, with one gateway in each of two regions, 100 ms apart.
 
 The lost region is only cut off. To the survivor that looks like a power failure, but it is the
 harder case, because the region goes on accepting writes.
@@ -47,7 +47,7 @@ def test_the_survivor_takes_over_and_the_region_returns(operator: Operator) -> N
         run_postgres(operator["shop-1"]),
         run_postgres(operator["shop-2"]),
         logs_after_failure(operator),
-        follow("guides/region-down.md") as guide,
+        follow("regions/region-down.md") as guide,
     ):
         set_up_two_sites(operator)
         add_custom_domains(operator)
@@ -96,7 +96,7 @@ def set_up_two_sites(operator: Operator) -> None:
         operator.internet.add_record("ns.apps.example.com", "A", operator[gateway].address)
     operator.internet.add_record("apps.example.com", "NS", "ns.apps.example.com.")
 
-    guide = Guide("guides/second-cluster.md")
+    guide = Guide("regions/clusters.md")
     while "pg_hba.conf" not in guide.remaining[0].line:
         guide.remaining.pop(0)
     create_table(operator["shop-1"])

@@ -62,7 +62,7 @@ def test_a_signed_in_page_resolves_names(operator: Operator) -> None:
     address = operator["gw-1"].address
     # Some providers put a role of their own into every token.
     token = issuer.token("authenticated", iss=ISSUER, aud="smart-apps", sub="ann")
-    with follow("guides/resolve-from-a-page.md") as guide:
+    with follow("domains/resolve-from-a-page.md") as guide:
         operator.run(guide.next("zones wildcard"))
         operator.save("gw-1", "issuers.toml", guide.file("issuers.toml"))
         operator.run(guide.next("config set"))
@@ -71,7 +71,7 @@ def test_a_signed_in_page_resolves_names(operator: Operator) -> None:
         answer = json.loads(operator.repeat(replace(check, line=f"{check.line} -sS"), '"Status"'))
         assert (answer["Status"], answer["Answer"][0]["data"]) == (0, address)
         operator.save("shop-1", "dns.js", guide.file("dns.js"))
-    _, example = blocks(REPO / "docs/guides/resolve-from-a-page.md", "js")
+    _, example = blocks(REPO / "docs/domains/resolve-from-a-page.md", "js")
 
     async def steps(tab: Dashboard) -> None:
         await visit(tab, f"https://{SHOP}/", "shop-1")

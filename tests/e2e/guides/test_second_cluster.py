@@ -1,4 +1,4 @@
-"""Follows docs/guides/second-cluster.md, with one gateway in each of two regions, 100 ms apart."""
+"""Follows docs/regions/clusters.md, with one gateway in each of two regions, 100 ms apart."""
 
 import hashlib
 import os
@@ -49,7 +49,7 @@ def test_an_app_fails_over_and_moves_with_its_database(operator: Operator) -> No
     operator.type("gw-1", "smartgw tokens create laptop")
     operator.type("laptop", "smartgw login https://api.apps.example.com")
 
-    with follow("guides/second-cluster.md") as guide:
+    with follow("regions/clusters.md") as guide:
         operator.run(guide.next("invite gateway"))
         operator.run(guide.next("smartgw join"))
         operator.run(guide.next("invite host"))

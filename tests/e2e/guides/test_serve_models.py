@@ -48,7 +48,7 @@ def create_key(operator: Operator, guide: Guide) -> str:
 
 def run_clients(operator: Operator, guide: Guide) -> None:
     operator.save("laptop", "chat.py", guide.file("chat.py"))
-    (script,) = blocks(REPO / "docs/guides/serve-models.md", "js")
+    (script,) = blocks(REPO / "docs/models/serve-models.md", "js")
     operator.save("laptop", "chat.mjs", script)
     operator.run(guide.next("venv"))
     for name in ("chat.py", "chat.mjs"):
@@ -85,7 +85,7 @@ def test_calls_need_a_key_and_a_budget(operator: Operator, tmp_path: Path) -> No
     """The model is reachable only through its catalog."""
     prepare_model_and_clients(operator, tmp_path / "packages")
     operator.install()
-    with follow("guides/serve-models.md") as guide:
+    with follow("models/serve-models.md") as guide:
         assert "warning" not in operator.run(guide.next("models create")).lower()
         operator.start(guide.next("llama-server")).wait_for("listening")
         operator.run(guide.next("invite host"))

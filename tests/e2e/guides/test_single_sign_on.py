@@ -95,7 +95,7 @@ def sign_in_to_the_dashboard(operator: Operator, guide: Guide) -> None:
 
 
 def test_single_sign_on_for_an_app_and_the_dashboard(operator: Operator) -> None:
-    with run_provider(operator.internet, DASHBOARD), follow("guides/single-sign-on.md") as guide:
+    with run_provider(operator.internet, DASHBOARD), follow("access/single-sign-on.md") as guide:
         operator.install()
         protect_the_app(operator, guide)
         let_scripts_in(operator, guide)
@@ -120,7 +120,7 @@ def test_forward_authentication_with_oauth2_proxy(operator: Operator) -> None:
             f" --cookie-secret {secrets.token_hex(16)} --cookie-csrf-per-request"
             " --cookie-csrf-per-request-limit=5"
         ).wait_for("Cookie settings")
-        rules = Guide("features/examples.md").file("wiki.toml")
+        rules = Guide("apps/frameworks.md").file("wiki.toml")
         operator.save("gw-1", "wiki.toml", rules.replace("10.0.0.7", address))
         operator.type("gw-1", "smartgw apply wiki.toml --wait")
         app = start_wiki(operator)

@@ -17,7 +17,7 @@ def start_rollout(operator: Operator, guide: Guide, version: int) -> str:
 
 def test_a_broken_change_rolls_back_and_its_fix_is_promoted(operator: Operator) -> None:
     operator.install()
-    with follow("guides/staged-rollouts.md") as guide:
+    with follow("operations/rollouts.md") as guide:
         operator.save("gw-1", "practice.toml", guide.file("practice.toml"))
         operator.run(guide.next("apply"))
         operator.repeat(guide.next("curl"), "old\n")

@@ -18,7 +18,7 @@ def test_a_new_version_gets_its_share_of_visitors(operator: Operator) -> None:
     operator.install()
     operator.connect_app("shop", "shop-1")
     operator.start_app("shop-2")
-    with follow("guides/traffic-splits.md") as guide:
+    with follow("routing/traffic-splits.md") as guide:
         operator.save("gw-1", "split.toml", guide.file("split.toml"))
         operator.run(guide.next("diff"))
         operator.run(guide.next("apply"))

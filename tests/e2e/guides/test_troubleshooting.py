@@ -13,7 +13,7 @@ SHOP = "shop.apps.example.com"
 def test_the_commands_reveal_each_fault(operator: Operator) -> None:
     operator.install()
     operator.connect_app("shop", "shop-1")
-    with follow("guides/troubleshooting.md") as guide:
+    with follow("operations/troubleshooting.md") as guide:
         crash_the_app(operator, guide)
         operator.repeat(guide.next("shpo"), "gw-1 of cluster east: 404 unknown_host")
         make_a_bad_change(operator, guide)

@@ -1,4 +1,4 @@
-"""Follows docs/guides/upgrade-and-backup.md under systemd, with the real installer."""
+"""Follows docs/operations/upgrade-and-backup.md under systemd, with the real installer."""
 
 import shutil
 
@@ -35,7 +35,7 @@ def test_an_installation_is_upgraded_restored_and_rebuilt(
     host.start("umask 077 && ./install --role host").finish(INSTALL_TIMEOUT)
     operator.connect_app("shop", "shop-1", "--install")
 
-    with follow("guides/upgrade-and-backup.md") as guide:
+    with follow("operations/upgrade-and-backup.md") as guide:
         back_up(operator, guide)
         old = gateway.run("smartgw version").split()[1]
         for machine in (gateway, host):

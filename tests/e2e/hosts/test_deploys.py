@@ -77,7 +77,7 @@ def prepare_release(kind: str, token: str, folder: Path) -> list[list[str]]:
             [sys.executable, "-m", "tests.support.workload.app", port, folder.name],
             [*SMARTGW, "host", port, "--join", token, *listen],
         ]
-    page = Guide("features/sdk.md")
+    page = Guide("apps/sdk.md")
     if kind == "fastapi":
         source = page.file("shop.py") + FASTAPI_ROUTES
         arguments = ["-m", "uvicorn", "shop:app", "--port", port, "--timeout-keep-alive", "90"]

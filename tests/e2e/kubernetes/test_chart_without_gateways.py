@@ -1,4 +1,4 @@
-""" "Several clusters" in docs/features/ingress.md, with two machines and two API servers.
+""" "Several clusters" in docs/kubernetes/ingress.md, with two machines and two API servers.
 
 There are no nodes. The chart's pods run as processes with the rendered arguments, volumes and
 service accounts, and each cluster's application is a process that an EndpointSlice points to.
@@ -239,7 +239,7 @@ def test_the_release_has_no_gateways() -> None:
 
 def documented_values(name: str) -> str:
     (text,) = (
-        block for block in blocks(REPO / "docs/features/ingress.md", "yaml") if name in block
+        block for block in blocks(REPO / "docs/kubernetes/ingress.md", "yaml") if name in block
     )
     return text
 

@@ -133,7 +133,7 @@ def test_a_flood_does_not_keep_another_machine_from_valkey(operator: Operator) -
 
 
 def test_a_joined_machine_withstands_floods_with_the_guides_firewall(operator: Operator) -> None:
-    load_firewall(operator, Guide("guides/production.md"), ("gw-1", "gw-2"), direct_host="wiki-1")
+    load_firewall(operator, Guide("start/production.md"), ("gw-1", "gw-2"), direct_host="wiki-1")
     with serving(operator):
         flood_ports(operator, exposed_ports(operator["gw-1"]))
     for port in (NATS, ROUTES, VALKEY):

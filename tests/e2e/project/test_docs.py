@@ -181,11 +181,13 @@ def test_index_and_navigation_list_every_page(listing: str) -> None:
     assert listed == {str(path.relative_to(docs)) for path in docs.rglob("*.md")}
 
 
-def test_a_test_follows_every_tutorial_and_guide() -> None:
+def test_a_test_follows_every_walkthrough() -> None:
+    """Docs: a page with prerequisites or numbered steps is a walkthrough."""
     sources = "".join(path.read_text() for path in (REPO / "tests").rglob("*.py"))
     followed = set(re.findall(r'\bfollow\("([^"]+)"', sources))
-    pages = {f"{path.parent.name}/{path.name}" for path in PAGES}
-    assert {page for page in pages if page.startswith(("tutorials/", "guides/"))} <= followed
+    steps = re.compile(r"^## (Before you begin|1\. )", re.MULTILINE)
+    pages = [path for path in PAGES if steps.search(path.read_text())]
+    assert {f"{path.parent.name}/{path.name}" for path in pages} <= followed
 
 
 @pytest.mark.needs("git")
@@ -215,10 +217,10 @@ def test_python_in_pages_compiles(path: Path) -> None:
         compile(text, path.name, "exec")
 
 
-@pytest.mark.parametrize("text", blocks(REPO / "docs/features/sdk.md", "python"))
+@pytest.mark.parametrize("text", blocks(REPO / "docs/apps/sdk.md", "python"))
 @pytest.mark.extended
 def test_sdk_examples_can_be_imported(tmp_path: Path, text: str) -> None:
-    """Docs: each example in docs/features/sdk.md can be imported, given a key or a token."""
+    """Docs: each example in docs/apps/sdk.md can be imported, given a key or a token."""
     keyfile.generate(tmp_path / "host.seed")
     token = JoinToken(cluster="a", urls=("https://gw.test",), pins=(), secret="a.b", apps=("a",))
     (tmp_path / "join-token").write_text(token.encode())
@@ -349,8 +351,8 @@ def test_each_shell_block_is_for_one_machine() -> None:
 
 
 def test_documented_owner_output_is_accurate(capsys: pytest.CaptureFixture[str]) -> None:
-    """The `smartgw apps owner` output in docs/features/clusters.md matches the real output."""
-    text = (REPO / "docs/features/clusters.md").read_text()
+    """The `smartgw apps owner` output in docs/regions/clusters.md matches the real output."""
+    text = (REPO / "docs/regions/clusters.md").read_text()
     examples = re.findall(
         r"```sh\nsmartgw (apps owner [^\n]*)\n```\n\n```text\n(.*?)```", text, re.DOTALL
     )
@@ -361,7 +363,7 @@ def test_documented_owner_output_is_accurate(capsys: pytest.CaptureFixture[str])
 
 
 def test_the_example_cluster_list_is_valid() -> None:
-    (text,) = blocks(REPO / "docs/features/clusters.md", "json")
+    (text,) = blocks(REPO / "docs/regions/clusters.md", "json")
     assert parse_clusters(text.encode(), strict=True).voters == ("east",)
 
 
@@ -476,8 +478,8 @@ CLOSED_SETS: list[tuple[str, str, set[str]]] = [
     ("reference/errors.md", "## Error reasons", set(Reason)),
     ("reference/access-log.md", "## Request outcomes", set(RequestOutcome)),
     ("internals/forward-tokens.md", "### Rejection reasons", set(TokenFault)),
-    ("features/clusters.md", "### Directory modes", set(view.Mode)),
-    ("features/clusters.md", "### Directory errors", set(view.REJECTION_REASONS)),
+    ("regions/clusters.md", "### Directory modes", set(view.Mode)),
+    ("regions/clusters.md", "### Directory errors", set(view.REJECTION_REASONS)),
 ]
 
 
@@ -514,11 +516,11 @@ def test_documented_metrics_exist() -> None:
     names = {metric.name for metric in exposition()}
     for page in (
         "README.md",
-        "features/hosts.md",
-        "features/load-balancing.md",
-        "features/capacity.md",
-        "guides/monitoring.md",
-        "guides/troubleshooting.md",
+        "apps/hosts.md",
+        "apps/load-balancing.md",
+        "operations/gateways.md",
+        "operations/monitoring.md",
+        "operations/troubleshooting.md",
         "reference/access-log.md",
         "reference/metrics.md",
         "internals/peer-connections.md",
@@ -582,9 +584,7 @@ def test_readiness_components_are_documented() -> None:
         reported |= {
             text.partition(":")[0] for text in literals(source) if re.match(r"\w+: ?", text)
         }
-    assert reported == set(
-        first_column_names(section("features/gateway-process.md", "## Readiness"))
-    )
+    assert reported == set(first_column_names(section("operations/gateways.md", "## Readiness")))
 
 
 def test_each_problem_has_a_section() -> None:
@@ -600,13 +600,13 @@ def test_dashboard_help_is_up_to_date() -> None:
 
 def test_snapshot_errors_are_documented() -> None:
     """Every reason for rejecting a snapshot is documented."""
-    text = section("features/gateway-process.md", "## Data on disk")
+    text = section("operations/gateways.md", "## Data on disk")
     assert set(FileRejectReason) == set(first_column_names(text.partition("### Rejected files")[2]))
 
 
 def test_phases_and_fixed_settings_are_described() -> None:
     """Shutdown phases and settings that cannot be reloaded are documented."""
-    text = section("features/gateway-process.md", "## Reload, restart or stop a gateway")
+    text = section("operations/gateways.md", "## Reload, restart or stop a gateway")
     assert [phase for phase in Phase if f"`{phase}`" not in text] == []
     for place in restart_only_settings(settings_model()):
         name = ".".join(place)
@@ -641,7 +641,7 @@ def test_documented_files_exist() -> None:
     for path in (
         REPO / "docs/internals/architecture.md",
         REPO / "README.md",
-        REPO / "docs/features/gateway-process.md",
+        REPO / "docs/operations/gateways.md",
     ):
         for name in re.findall(
             r"`([\w/@.-]+\.(?:py|md|conf|toml\.lock|service))`", path.read_text()
@@ -651,5 +651,5 @@ def test_documented_files_exist() -> None:
 
 @pytest.mark.extended
 def test_the_manual_setup_serves_an_app(tmp_path: Path) -> None:
-    """docs/features/manual-setup.md: the commands go from an empty directory to a served app."""
+    """docs/operations/manual-setup.md: the commands go from an empty directory to a served app."""
     follow_gateway_setup(tmp_path)

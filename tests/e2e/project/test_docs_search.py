@@ -21,16 +21,16 @@ STATUS = f"{DIALOG}.querySelector('[role=status]').textContent"
 LINKS = f"[...{DIALOG}.querySelectorAll('[role=option]')].map(link => link.href)"
 
 ANSWERS = {
-    "How do I redirect my visitors from HTTP to HTTPS?": "features/tls/#redirect-http-to-https",
-    "can I use my own ssl certificate": "features/certificates/#use-your-own-certificates",
-    "blocking <b>IP</b> addresses": "features/plugins/#block-or-allow-ip-addresses",
-    "stiky sessions": "features/load-balancing/#sticky-sessions",
-    "whitelist IP": "features/plugins/#block-or-allow-ip-addresses",
+    "How do I redirect my visitors from HTTP to HTTPS?": "domains/tls/#redirect-http-to-https",
+    "can I use my own ssl certificate": "domains/certificates/#use-your-own-certificates",
+    "blocking <b>IP</b> addresses": "routing/plugins/#block-or-allow-ip-addresses",
+    "stiky sessions": "apps/load-balancing/#sticky-sessions",
+    "whitelist IP": "routing/plugins/#block-or-allow-ip-addresses",
     "does it support HTTP/3": "limitations/#no-tcp-udp-or-http3",
-    "self signed cert": "features/certificates/#use-the-built-in-ca-for-self-signed-certificates",
-    "keep a user on the same backend": "features/load-balancing/#sticky-sessions",
+    "self signed cert": "domains/certificates/#use-the-built-in-ca-for-self-signed-certificates",
+    "keep a user on the same backend": "apps/load-balancing/#sticky-sessions",
     "max_staleness": "reference/settings/#accessmax_staleness",
-    "--shutdown-timeout": "features/deploys/#requests-in-progress",
+    "--shutdown-timeout": "apps/deploys/#requests-in-progress",
 }
 
 

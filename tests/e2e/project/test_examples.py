@@ -1,4 +1,4 @@
-"""Applies infra/examples and the rules in docs/features/frameworks.md to a gateway."""
+"""Applies infra/examples and the rules in docs/apps/frameworks.md to a gateway."""
 
 import gzip
 import json
@@ -85,7 +85,7 @@ class Site:
         self.host = self._cluster.host(per_request(stand_in), app)
 
     def apply_rules(self, heading: str) -> None:
-        """Give a new app the rules in a section of docs/features/frameworks.md."""
+        """Give a new app the rules in a section of docs/apps/frameworks.md."""
         app = self._cluster.new_app()
         self._run("apps", "create", app)
         self._run(
@@ -93,7 +93,7 @@ class Site:
             "rules",
             "set",
             app,
-            self._save("rules.toml", code_block("features/frameworks.md", heading, "toml")),
+            self._save("rules.toml", code_block("apps/frameworks.md", heading, "toml")),
         )
         self.host = self._cluster.host(per_request(stand_in), app)
         self.hostname = self.host.hostname

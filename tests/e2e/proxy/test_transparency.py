@@ -1,7 +1,7 @@
 """Real clients and apps see the same through a default installation as they do without it.
 
 Each test runs one visit twice. `same` compares what the client and the app saw, apart from the
-differences that docs/features/frameworks.md lists. A test of such a difference names its row.
+differences that docs/apps/frameworks.md lists. A test of such a difference names its row.
 """
 
 import asyncio

@@ -139,7 +139,7 @@ class Release:
 
     def follow_page(self, repository: str = REPOSITORY) -> None:
         """Run the commands that the install page shows. Raises RuntimeError if one fails."""
-        page = walkthroughs.section("features/releases.md", "## Verify a release")
+        page = walkthroughs.section("start/install.md", "## Verify a release")
         script = "\n".join(walkthroughs.shell_commands(page))
         script = script.replace("OWNER/REPO", repository).replace("VERSION", VERSION)
         script = script.replace("ghcr.io/owner/repo", f"{self.registry}/{REPOSITORY.lower()}")

@@ -49,7 +49,7 @@ def test_the_documented_installation_runs_the_tutorials(
 ) -> None:
     monkeypatch.setenv("CC", "false")
     lines = "\n".join(
-        walkthroughs.shell_commands(walkthroughs.section("features/releases.md", "## Install"))
+        walkthroughs.shell_commands(walkthroughs.section("start/install.md", "## Install"))
     )
     monkeypatch.setenv("SMARTGW_INSTALL_DIR", str(tmp_path / "smartgw"))
     subprocess.run(["sh", "-ec", lines], cwd=release, stdout=subprocess.DEVNULL, check=True)
@@ -71,7 +71,7 @@ def test_the_documented_installation_runs_the_tutorials(
 def serve_one_domain(folder: Path) -> None:
     """Run the tutorial's `smartgw init` example with a local name and free ports."""
     (line,) = walkthroughs.shell_commands(
-        walkthroughs.section("tutorials/first-app.md", "## 3. Start the gateway")
+        walkthroughs.section("start/first-app.md", "## 3. Start the gateway")
     )
     line = line.replace("example.com", "localhost")
     terminal = walkthroughs.Terminal(folder)

@@ -21,7 +21,7 @@ from tests.support.paths import REPO
 
 @pytest.fixture
 def root(tmp_path: Path) -> Path:
-    (tmp_path / "docs/concepts").mkdir(parents=True)
+    (tmp_path / "docs/operations").mkdir(parents=True)
     for page in (publish.RECOVERY_PAGE, growth_machines.PAGE):
         shutil.copy(REPO / page, tmp_path / page)
     (tmp_path / "docs/assets").mkdir()

@@ -31,7 +31,7 @@ SOURCES = {
         ("tests/unit/proxy/test_deleted.py", ""),
         ("tests/support/servers.py", "retries"),
         ("tests/unit/conftest.py", "router keys drain"),
-        ("docs/features/routes.md", "docs"),
+        ("docs/routing/routes.md", "docs"),
         ("smartgw/proxy/auth/keys/cache.py", "keys retries"),
         ("smartgw/proxy/files/page.html", "router retries"),
         ("tests/support/isolation.py", "router keys drain"),

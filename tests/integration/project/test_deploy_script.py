@@ -22,7 +22,7 @@ BACK = "v1 --skip-comparison"
 def test_servers_go_back_together(tmp_path: Path, failing: str, deploys: list[str]) -> None:
     (tmp_path / "ssh").write_text(f'#!/bin/sh\necho "$*"\ntest "$1" != root@{failing}\n')
     (tmp_path / "ssh").chmod(0o755)
-    script = Guide("guides/deploy-without-downtime.md").file("deploy-all.sh")
+    script = Guide("apps/deploys.md").file("deploy-all.sh")
     result = subprocess.run(
         ["bash", "-c", script, "deploy-all.sh", "shop", "v2", "v1", "a", "b"],
         env={"PATH": f"{tmp_path}:{os.environ['PATH']}"},

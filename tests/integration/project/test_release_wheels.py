@@ -48,7 +48,7 @@ def version(site: Path, *options: str) -> subprocess.CompletedProcess[str]:
 def test_install_guide_refers_to_files_in_the_sdist(source: Path) -> None:
     guide = artifacts.install_guide(source)
     paths = re.findall(r"`(docs/\S+)`", guide)
-    assert "docs/guides/production.md" in paths
+    assert "docs/start/production.md" in paths
     assert all((source / path).is_file() for path in paths)
     assert not re.search(r"\]\((?!#|https:)", guide)
 

@@ -1,4 +1,4 @@
-"""The example apps of docs/features/frameworks.md, each with a client scenario.
+"""The example apps of docs/apps/frameworks.md, each with a client scenario.
 
 The scenarios check how an app perceives its client, which connects from CLIENT and sends spoofed
 forwarding headers.

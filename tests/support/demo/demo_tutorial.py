@@ -1,4 +1,4 @@
-"""Follows docs/tutorials/demo.md against a running demo."""
+"""Follows docs/start/demo.md against a running demo."""
 
 import re
 
@@ -21,7 +21,7 @@ def follow_demo_tutorial(demo: Demo) -> None:
         outputs.append(output)
         return code, output
 
-    with follow("tutorials/demo.md") as guide:
+    with follow("start/demo.md") as guide:
 
         def run(fragment: str, pattern: str = "") -> str:
             line = guide.next(fragment).line
@@ -79,7 +79,7 @@ def follow_demo_tutorial(demo: Demo) -> None:
         repeat(
             "smartgw status", "(served from east, north). Apps that are down: docs. Changes still"
         )
-        _check_transcript(read("tutorials/demo.md").partition("## 9.")[2], outputs[-1])
+        _check_transcript(read("start/demo.md").partition("## 9.")[2], outputs[-1])
         run("kill -USR1")
         repeat("/counter", '"count": 3')
 

@@ -14,7 +14,7 @@ from tests.support.machines.internet import SystemdMachine
 from tests.support.processes.servers import find_binary
 from tests.support.processes.third_party import install, npm_install
 
-PAGE = "guides/deploy-without-downtime.md"
+PAGE = "apps/deploys.md"
 Fault = Literal["crash", "hang", "errors", "page_hang", "page_errors", "wrong_hosts"]
 """How a release is broken. With the last three, it passes its health check."""
 Server = Literal["django_threads", "django_sync", "express"]

@@ -1,4 +1,4 @@
-"""Follows docs/guides/production.md, on machines with or without systemd."""
+"""Follows docs/start/production.md, on machines with or without systemd."""
 
 import re
 import time
@@ -10,7 +10,7 @@ from tests.support.machines.internet import LinuxMachine, SystemdMachine
 
 
 def follow_production_guide(operator: Operator) -> None:
-    with follow("guides/production.md") as guide:
+    with follow("start/production.md") as guide:
         set_up(operator, guide)
         fail_a_gateway(operator, guide)
 

@@ -37,6 +37,9 @@ MARKS = [pytest.mark.slow, *_MACHINE_MARKS]
 EXTERNAL_MARKS = [pytest.mark.external, *_MACHINE_MARKS]
 """The `pytestmark` of a test whose machines run systemd, Docker or downloaded software."""
 
+END_OF_STEPS = "<!-- end of the tested steps -->"
+"""Separates the steps that a test follows from the separate recipes below them."""
+
 _BLOCK = re.compile(r"^ *```(\w*)\n(.*?)^ *```$", re.MULTILINE | re.DOTALL)
 _NEEDS_INTERNET = re.compile(
     r"apt-get |docker (build|push) |(\S*pip|npm) install |\./install --role "
@@ -69,7 +72,7 @@ class Guide:
 
     def __init__(self, page: str) -> None:
         self.text = read(page)
-        self.remaining = list(documented_commands(self.text))
+        self.remaining = list(documented_commands(self.text.partition(END_OF_STEPS)[0]))
 
     def next(self, fragment: str) -> Command:
         """Return the page's next command, which must contain the fragment. The caller runs it."""
@@ -86,7 +89,7 @@ class Guide:
 
 @contextmanager
 def follow(page: str) -> Iterator[Guide]:
-    """Open a page such as `guides/docker.md`, and fail unless the test takes all its commands."""
+    """Open a page such as `apps/docker.md`, and fail unless the test takes all its commands."""
     guide = Guide(page)
     yield guide
     assert guide.remaining == [], f"{page} has commands that the test did not run"

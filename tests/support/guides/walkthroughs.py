@@ -148,7 +148,7 @@ def shell_commands(text: str) -> list[str]:
 
 def follow_gateway_setup(tmp_path: Path) -> None:
     """Run the manual setup's commands, which go from an empty directory to a served app."""
-    page = section("features/manual-setup.md", "## Run a gateway")
+    page = section("operations/manual-setup.md", "## Run a gateway")
     (text,) = re.findall(r"```toml\n(.*?)```", page, re.DOTALL)
     terminal = Terminal(tmp_path)
     terminal.ports = {port: str(free_port()) for port in ("4222", "3001", "8080", "9000", "9080")}

@@ -1,8 +1,8 @@
 """Builds the customers of a platform quickly, as the gateway would have stored them.
 
-A customer is what docs/guides/app-per-customer.md creates: a tenant, an app with rules, a verified
-domain with a certificate, a join token that one host has used, and an API key. Everything but the
-certificate follows from the customer's number.
+A customer is what docs/customers/app-per-customer.md creates: a tenant, an app with rules, a
+verified domain with a certificate, a join token that one host has used, and an API key. Everything
+but the certificate follows from the customer's number.
 """
 
 import asyncio

@@ -5,7 +5,7 @@ from collections.abc import Iterable
 
 from tests.support.paths import REPO
 
-_PAGE = REPO / "docs/features/frameworks.md"
+_PAGE = REPO / "docs/apps/frameworks.md"
 
 
 def _read_table() -> dict[str, str]:

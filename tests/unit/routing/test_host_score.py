@@ -425,7 +425,7 @@ def test_two_percent_or_fewer_suffer_at_ten_requests_per_second(name: str, seed:
 
 
 KNOWN_WORSE = {26}
-"""Hosts at their capacity; see "What avoidance cannot do" in docs/features/load-balancing.md."""
+"""Hosts at their capacity; see "What avoidance cannot do" in docs/apps/load-balancing.md."""
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from smartgw.client.api_types import ClusterKeys
 
 EXAMPLES = """\
-Run this on a gateway of the cluster during a key rotation (see docs/features/clusters.md). The exit
+Run this on a gateway of the cluster during a key rotation (see docs/regions/clusters.md). The exit
 code is 1 while any host, connected or not, has not confirmed the cluster's current keys.
 
 examples:

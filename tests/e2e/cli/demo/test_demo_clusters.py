@@ -36,7 +36,7 @@ pytestmark = pytest.mark.timeout(300)
 
 IDS = ["east", "north", "west"]
 FAILOVER = "x-failover-cluster"
-DESIGN_PAGE = "concepts/design.md"
+DESIGN_PAGE = "internals/architecture.md"
 
 
 @pytest.fixture(scope="module")

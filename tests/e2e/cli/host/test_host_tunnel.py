@@ -338,7 +338,7 @@ def test_invite_creates_tokens_for_agents(
     assert "--docker" in capsys.readouterr().err
     assert main([*invite, "--docker"]) == 0
     output, notes = capsys.readouterr()
-    assert "docs/guides/docker.md" in notes
+    assert "docs/apps/docker.md" in notes
     assert "as a container" in notes
     command, _, text = output.strip().rpartition(" ")
     assert command == "smartgw host docker --join"

@@ -71,7 +71,7 @@ def test_the_documented_commands_manage_who_gets_in(clusters: Federation, cli: C
         expect("", 401)
         expect("anna:wrong", 401)
 
-        commands = documented_commands(read("features/policies.md"))
+        commands = documented_commands(read("routing/policies.md"))
         attach, add, remove = (next(commands).line.removeprefix("smartgw ") for _ in range(3))
         assert "passwords are unchanged" in cli(attach)
         assert "Who can sign in: anna, bo" in cli(add, "first\n")

@@ -87,8 +87,8 @@ def test_closed_app_without_a_default_url_can_be_deleted(gateway_pair: list[Gate
 
 
 def test_documented_commands_work(gateway_pair: list[Gateway], run: Run) -> None:
-    """The commands in docs/features/changes.md work as documented."""
-    page = (REPO / "docs/features/changes.md").read_text()
+    """The commands in docs/operations/changes.md work as documented."""
+    page = (REPO / "docs/operations/changes.md").read_text()
     file, first, printed, second = re.findall(r"```\w*\n(.*?)```", page, re.DOTALL)[:4]
     Path("site.toml").write_text(file)
     diff, apply_command, gateways, changes, rollback = re.findall("smartgw (.*)", first + second)

@@ -380,7 +380,7 @@ async def test_a_runbook_refers_to_other_pages_by_their_path(
         await dashboard.go("runbooks/hosts_unreachable")
         await dashboard.wait_text("(docs/reference/host-states.md)", ".prose")
         await dashboard.go("runbooks/limit_reached")
-        await dashboard.wait_text("(docs/features/capacity.md)", ".prose")
+        await dashboard.wait_text("(docs/operations/gateways.md)", ".prose")
 
 
 async def test_a_rejected_change_is_rolled_back_from_its_problem(

@@ -173,7 +173,7 @@ async def test_rules_are_validated_reviewed_and_applied(app: App, user: str) -> 
 
 async def test_examples_from_the_docs_can_be_pasted(app: App) -> None:
     register(app.gateway, "orders", {"tenant": "acme"})
-    page = Path(__file__).parents[4] / "docs/features/routes.md"
+    page = Path(__file__).parents[4] / "docs/routing/routes.md"
     examples = re.findall(r"```toml\n(.*?)```", page.read_text(), re.S)
     # The gateway would send health checks to an example's URLs.
     examples = [example for example in examples if "urls" not in example]

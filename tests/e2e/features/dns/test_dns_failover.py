@@ -33,7 +33,7 @@ EAST, WEST, WEST_2 = "192.0.2.1", "198.51.100.1", "198.51.100.2"
 EAST_V6 = "2001:db8::1"
 TIMEOUT = 120.0
 FAILOVER_SECONDS = 40.0
-"""The limit in docs/features/dns.md."""
+"""The limit in docs/domains/dns.md."""
 
 
 def query_server(port: int, name: str, rdtype: str, attempts: int = 10) -> dns.message.Message:

@@ -1,4 +1,4 @@
-"""Tunnel hosts follow a cluster key rotation, as described in docs/features/clusters.md."""
+"""Tunnel hosts follow a cluster key rotation, as described in docs/regions/clusters.md."""
 
 import json
 import signal

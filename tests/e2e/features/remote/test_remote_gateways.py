@@ -39,7 +39,7 @@ from tests.support.gateways.tenant_gateways import (
 from tests.support.paths import REPO
 from tests.support.processes.servers import Server, find_binary
 
-BUNDLES_DOC = REPO / "docs/features/remote-gateways.md"
+BUNDLES_DOC = REPO / "docs/regions/remote-gateways.md"
 SHOP = f"shop.{BASE_DOMAIN}"
 
 

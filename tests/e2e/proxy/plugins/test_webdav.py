@@ -15,7 +15,7 @@ from tests.support.processes.servers import Nats, Server, find_binary
 
 pytestmark = pytest.mark.slow
 
-PAGE = Path(__file__).parents[4] / "docs/features/plugins.md"
+PAGE = Path(__file__).parents[4] / "docs/routing/plugins.md"
 
 
 class Apache(Server):

@@ -31,7 +31,7 @@ NO_ADDRESS = (
 
 
 def configure(provider: str, **settings: object) -> OidcConfig:
-    row = re.search(rf"{provider} \| `(https://.+?)`", Guide("guides/single-sign-on.md").text)
+    row = re.search(rf"{provider} \| `(https://.+?)`", Guide("access/single-sign-on.md").text)
     assert row is not None
     oidc = {"issuer": row[1], "client_id": CLIENT_ID, **settings}
     values: dict[str, Any] = {
