@@ -1,5 +1,5 @@
 // Copies the libraries in package.json into the dashboard, with checksums, and into the docs site.
-// After changing a version or the list of icons, run: ./run lint-js && node infra/dashboard/vendor.js
+// After changing a version or one of the lists, run: ./run lint-js && node infra/dashboard/vendor.js
 import { createHash } from "node:crypto";
 import { mkdirSync, readFileSync, rmSync, writeFileSync } from "node:fs";
 
@@ -33,7 +33,27 @@ const ICONS = `
   x-octagon-fill
 `;
 
+/** The prefixes of Bootstrap's classes that the dashboard replaces with its own, or has no use for. */
+const UNUSED_CLASSES = `
+  accordion alert badge bg breadcrumb bs btn-check btn-close btn-dark btn-group btn-info btn-light
+  btn-outline btn-success btn-warning card carousel container display dropdown dropend dropstart
+  dropup focus-ring form-floating form-range form-switch icon-link input-group is-invalid is-valid
+  link list-group modal nav navbar offcanvas offset page pagination placeholder popover progress
+  row-cols table text-bg toast tooltip was-validated [a-z-]+-(sm|lg|xl|xxl|print)(?=-) (?!col-)[a-z-]+-md
+`;
+
 const read = (path) => readFileSync(new URL(path, MODULES));
+
+/** Returns Bootstrap's minified style sheet without the rules that need an unused class. */
+function withoutUnusedRules(css) {
+  const unused = new RegExp(`\\.(${UNUSED_CLASSES.trim().split(/\s+/).join("|")})(?![a-z])`);
+  const isUsed = (selector) => !unused.test(selector.replace(/:not\(.*?\)/g, ""));
+  return css
+    .replace(/(?<=[{}])([^{}@]+)\{[^{}]*\}/g, (rule, selectors) =>
+      selectors.split(",").some(isUsed) ? rule : "",
+    )
+    .replace(/@(media|supports)[^{}]*\{\}/g, "");
+}
 
 /** Returns a module with each icon's shapes, because the CSP blocks SVG sprites in Firefox. */
 function iconModule() {
@@ -69,7 +89,9 @@ for (const [name, paths] of Object.entries(LIBRARIES)) {
   packageRows.push(`| ${name} | ${version} | ${license}, in \`${folder}/LICENSE\` |`);
   write(`${folder}/LICENSE`, read(`${name}/LICENSE`));
   for (const path of paths) {
-    write(`${folder}/${path.replace(/^(dist\/css|dist|files)\//, "")}`, read(`${name}/${path}`));
+    const published = read(`${name}/${path}`);
+    const content = name === "bootstrap" ? withoutUnusedRules(published.toString()) : published;
+    write(`${folder}/${path.replace(/^(dist\/css|dist|files)\//, "")}`, content);
   }
 }
 write("vendor/bootstrap-icons/icons.js", iconModule());
@@ -79,7 +101,7 @@ writeFileSync(
   `# Third-party files
 
 \`infra/dashboard/vendor.js\` generates \`vendor/\` and this page. The files are as published on npm,
-except that the selected icons are combined into one module.
+except that the selected icons are combined into one module, and Bootstrap lacks its unused components.
 
 | package | version | license |
 |---|---|---|
