@@ -170,6 +170,11 @@ COMMANDS = {
     "policies": Entry(
         "smartgw.features.apps.cli.policies", Group.MANAGE, "Define who may use your apps"
     ),
+    "links": Entry(
+        "smartgw.features.sign_in.links.cli",
+        Group.MANAGE,
+        "Share a private app with a link that signs in",
+    ),
     "secrets": Entry(
         "smartgw.features.tenants.cli.secrets", Group.MANAGE, "Manage the secrets that plugins use"
     ),

@@ -443,6 +443,25 @@ class CreatedKey(TypedDict):
     refused: NotRequired[list[RejectingGateway]]
     silent: NotRequired[list[str]]
 
+class CreatedLink(TypedDict):
+    created_by: str
+    last_used: str | None
+    etag: str
+    updated_at: str
+    id: str
+    app_id: str
+    name: str
+    hostname: str
+    path: str
+    expires: str
+    url: str
+    dry_run: NotRequired[bool]
+    warnings: NotRequired[list[WriteWarning]]
+    generation: NotRequired[int]
+    acked: NotRequired[list[str]]
+    refused: NotRequired[list[RejectingGateway]]
+    silent: NotRequired[list[str]]
+
 class CreatedSession(TypedDict):
     token: str
     expires: str
@@ -958,6 +977,24 @@ class KeysInUse(TypedDict):
     encryption_keys: list[str]
     reencrypted: bool
     state_saved: bool
+
+class LinkList(TypedDict):
+    next_cursor: str | None
+    found: NotRequired[int | None]
+    age_seconds: float
+    links: list[LinkResource]
+
+class LinkResource(TypedDict):
+    created_by: str
+    last_used: str | None
+    etag: str
+    updated_at: str
+    id: str
+    app_id: str
+    name: str
+    hostname: str
+    path: str
+    expires: str
 
 class ListedCluster(TypedDict):
     id: str
@@ -1847,6 +1884,8 @@ class Get(Protocol):
     @overload
     def __call__(self, path: Literal["/api/v3/apps/{app_id}/host-presence"], *, query: _Query = None, name: str | None = None, app_id: str) -> HostPresence: ...
     @overload
+    def __call__(self, path: Literal["/api/v3/apps/{app_id}/links"], *, query: _Query = None, name: str | None = None, app_id: str) -> LinkList: ...
+    @overload
     def __call__(self, path: Literal["/api/v3/apps/{app_id}/routes"], *, query: _Query = None, name: str | None = None, app_id: str) -> RulesSummary: ...
     @overload
     def __call__(self, path: Literal["/api/v3/apps/{app_id}/rules"], *, query: _Query = None, name: str | None = None, app_id: str) -> dict[str, Any]: ...
@@ -1995,6 +2034,8 @@ class Post(Protocol):
     @overload
     def __call__(self, path: Literal["/api/v3/apps/{app_id}/join-tokens"], body: _Body = None, *, query: _Query = None, name: str | None = None, app_id: str) -> CreatedJoinToken: ...
     @overload
+    def __call__(self, path: Literal["/api/v3/apps/{app_id}/links"], body: _Body = None, *, query: _Query = None, name: str | None = None, app_id: str) -> CreatedLink: ...
+    @overload
     def __call__(self, path: Literal["/api/v3/apps/{app_id}/move"], body: _Body = None, *, query: _Query = None, name: str | None = None, app_id: str) -> Move: ...
     @overload
     def __call__(self, path: Literal["/api/v3/apps/{app_id}/pin"], body: _Body = None, *, query: _Query = None, name: str | None = None, app_id: str) -> PinResult: ...
@@ -2114,6 +2155,8 @@ class Put(Protocol):
 class Pages(Protocol):
     @overload
     def __call__(self, path: Literal["/api/v3/apps"], filters: Mapping[str, str] | None = None, *, name: str | None = None) -> Iterator[AppList]: ...
+    @overload
+    def __call__(self, path: Literal["/api/v3/apps/{app_id}/links"], filters: Mapping[str, str] | None = None, *, name: str | None = None, app_id: str) -> Iterator[LinkList]: ...
     @overload
     def __call__(self, path: Literal["/api/v3/budget-groups"], filters: Mapping[str, str] | None = None, *, name: str | None = None) -> Iterator[BudgetGroupList]: ...
     @overload

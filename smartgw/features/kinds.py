@@ -21,6 +21,7 @@ from smartgw.features.gateways import records as gateways
 from smartgw.features.gateways.listeners.records import BINDINGS
 from smartgw.features.hosts import kinds as hosts
 from smartgw.features.rollouts import records as rollouts
+from smartgw.features.sign_in.links.records import LINK_KIND
 from smartgw.features.sign_in.records import SIGN_OUTS_KIND
 from smartgw.features.tenants import records as tenants
 from smartgw.features.webhooks.records import WEBHOOKS
@@ -46,6 +47,7 @@ KINDS: Sequence[Kind[Any]] = (
     *gateways.KINDS,
     WEBHOOKS,
     SIGN_OUTS_KIND,
+    LINK_KIND,
 )
 
 

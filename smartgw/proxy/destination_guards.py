@@ -226,6 +226,8 @@ class DestinationGuards:
         is_other_app = app.app_id != self._own_app(exchange).app_id
         if is_other_app and _asks_who_calls(with_key) and (why := self._key_refusal(exchange, app)):
             raise PageClosed(why.reason)
+        if is_other_app and clearance_of(routed).has_used_link and signs_in(with_key):
+            raise PageClosed(Reason.NOT_ALLOWED)
         # A client whose address is denied must not get to try a password.
         needed.sort(key=lambda guard: not isinstance(guard.plugin, IpFilterPlugin))
         if routed.visit is None and app.config.rules is not None and app.config.rules.sign_ins:

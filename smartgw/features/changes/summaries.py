@@ -148,7 +148,7 @@ def _describe_action(change: ReportedChange) -> str:
         if action == "app.move" and values.get("owner") is None:
             return f"Unpinned app {subject}"
         return _PHRASES[action].format_map(fields | {"subject": subject})
-    if noun in ("key", "join_token"):
+    if noun in ("key", "join_token", "link"):
         # An ID alone does not say whose credential it is.
         subject = subject.partition(" ")[0]
         name = values.get("name") or (values.get("labels") or {}).get("name")

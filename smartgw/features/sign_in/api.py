@@ -1,6 +1,6 @@
 """The pages on the API hostname that ask an app's visitor for a password, or use the provider.
 
-The hostname also keeps a browser's logins, and has the page that ends them.
+The hostname also keeps a browser's logins, and has the pages that end them and that open links.
 
 A failure is shown here and never redirected, because the app may not learn anything about a visitor
 who has not agreed to sign in to it.
@@ -17,7 +17,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator,
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from typing import Final
-from urllib.parse import parse_qsl, quote, urlencode
+from urllib.parse import parse_qsl, quote, urlencode, urlsplit
 
 from aiohttp import web
 
@@ -29,15 +29,18 @@ from smartgw.control.api.parsing import read_limited
 from smartgw.control.api.quotas import CLIENT
 from smartgw.control.api.responses import ApiError
 from smartgw.control.context import Context
+from smartgw.features.apps.queries import app_at
 from smartgw.features.credentials.tokens.oidc import OidcProvider, ProviderError, code_challenge
 from smartgw.features.credentials.tokens.sessions import Claims, claim_value
 from smartgw.features.credentials.tokens.sessions_api import AttemptLimiter, reporting_failures
 from smartgw.features.sign_in.data import browser
+from smartgw.features.sign_in.data.sessions import public_port
 from smartgw.features.sign_in.data.sign_outs import SESSION_SECONDS, SignOut
 from smartgw.features.sign_in.data.tickets import (
     API_SIGN_OUT_PATH,
     CALLBACK_PATH,
     CODE_SECONDS,
+    LINK_PATH,
     PASSWORD_PATH,
     SIGN_OUT_PATH,
     START_PATH,
@@ -56,6 +59,8 @@ from smartgw.features.sign_in.data.topics import (
 )
 from smartgw.features.sign_in.failures import FormFailures
 from smartgw.features.sign_in.form import password_form
+from smartgw.features.sign_in.links import pages
+from smartgw.features.sign_in.links.records import Link, find_link
 from smartgw.features.sign_in.logins import Logins, new_login, usable_login
 from smartgw.proxy.plugins.passwords import Busy, Throttled, Verdict
 from smartgw.proxy.plugins.sign_in import EMAIL, MAX_SESSION_SECONDS, account_id
@@ -80,7 +85,7 @@ _INVALID: Final = "this sign-in has expired or began in another browser; open th
 
 def is_sign_in(request: web.Request) -> bool:
     """Return whether a request is a step of signing in to an app, or of signing out."""
-    if request.path in (START_PATH, PASSWORD_PATH, API_SIGN_OUT_PATH):
+    if request.path in (START_PATH, PASSWORD_PATH, LINK_PATH, API_SIGN_OUT_PATH):
         return request.method in ("GET", "POST")
     is_root = request.path == "/" and request.method == "GET"
     return is_root and request.query.get("state", "").startswith(_STATE_PREFIX)
@@ -131,11 +136,15 @@ class SignInPages:
         try:
             is_form = request.path == PASSWORD_PATH
             is_sign_out = request.path == API_SIGN_OUT_PATH
-            is_local = (is_form or is_sign_out) and is_localhost(request.host.partition(":")[0])
+            is_link = request.path == LINK_PATH
+            needs_provider = not (is_form or is_sign_out or is_link)
+            is_local = not needs_provider and is_localhost(request.host.partition(":")[0])
             if request.headers.get("X-Forwarded-Proto") != "https" and not is_local:
                 raise _rejected("you can sign in and out only over HTTPS")
             if is_sign_out:
                 return await self._sign_out(request)
+            if is_link:
+                return await self._link(request)
             if is_form:
                 return await (self._submit if request.method == "POST" else self._form)(request)
             if self._provider is None:
@@ -262,14 +271,58 @@ class SignInPages:
     def _start_again(self, ticket: Ticket) -> web.Response:
         """Send a visitor with an expired ticket back to the app, which begins a new attempt."""
         url = ticket.origin + (ticket.target or "/")
-        tenant, _, hostname = ticket.audience
-        is_below_base = hostname.partition(".")[2] in self._context.settings.base_domains
-        needs_prompt = ticket.reauthenticate or ticket.consent
-        if tenant == DEFAULT_TENANT and is_below_base and not needs_prompt:
+        if self._may_redirect(ticket) and not (ticket.reauthenticate or ticket.consent):
             return _redirect(url, [])
-        # Nobody else may get a link on this hostname that redirects to an address of their choice.
         action = browser.address(ticket.origin) + browser.link("Continue", url)
         return _page(200, "This sign-in has expired", "Start again at:", action)
+
+    def _may_redirect(self, ticket: Ticket) -> bool:
+        """Only the operator may get a URL on this hostname that leads to a page of their choice."""
+        tenant, _, hostname = ticket.audience
+        is_below_base = hostname.partition(".")[2] in self._context.settings.base_domains
+        return tenant == DEFAULT_TENANT and is_below_base
+
+    async def _link(self, request: web.Request) -> web.Response:
+        if request.method == "GET":
+            return _frameable(200, pages.reading_page())
+        body = await read_limited(request, _MAX_FORM_BYTES, lambda *_: None)
+        fields = dict(parse_qsl(body.decode("latin-1")))
+        if request.headers.get("Origin") != _own_origin(request):
+            raise _rejected("another site cannot sign in for you")
+        secret, state = fields.get("secret", ""), self._context.state
+        link = find_link(state, secret, time.time())
+        bases = self._context.settings.base_domains
+        if link is None or app_at(state, link.hostname, bases) != link.app_id:
+            text = "It has expired, was revoked, or was copied incompletely. Ask for a new one."
+            return _frameable(403, browser.page("This link does not work", text))
+        ticket = self._link_ticket(request, link)
+        # A frame has no address bar in which this hostname could vouch for another.
+        if not (self._may_redirect(ticket) or ticket.is_framed or "confirmed" in fields):
+            tenant = "" if link.tenant == DEFAULT_TENANT else link.tenant
+            return _html(200, pages.confirmation_page(ticket.origin, tenant, secret))
+        with self._skip_limiter.attempt(request[CLIENT]):
+            self._context.credential_use.note(link.link_id)
+            return _frameable(200, pages.handover_page(self._callback_url(request, ticket)))
+
+    def _link_ticket(self, request: web.Request, link: Link) -> Ticket:
+        api, now = _own_origin(request), time.time()
+        origin = api.replace(f"//{urlsplit(api).hostname}", f"//{link.hostname}")
+        if origin.startswith("http:") and not is_localhost(link.hostname):
+            origin = f"https://{link.hostname}{public_port(self._context.settings)}"
+        return Ticket(
+            expires=int(now) + CODE_SECONDS,
+            audience=[link.tenant, link.app_id, link.hostname],
+            origin=origin,
+            api=api,
+            app_cookie=secrets.token_urlsafe(16),  # there is no cookie, but it identifies the code
+            target=link.path,
+            account=link.link_id,
+            is_link=True,
+            is_framed=request.headers.get("Sec-Fetch-Dest") == "iframe",
+            signed_in=int(now * 1000),
+            lifetime=int(link.expires) - int(now),
+            user=f"link:{link.link_id}",
+        )
 
     def _logins(self, request: web.Request) -> Logins:
         return Logins(_cookies(request), self._tickets, self._has_ended, time.time())
@@ -437,9 +490,14 @@ class SignInPages:
         raise _rejected(_INVALID)
 
     def _hand_back(self, request: web.Request, ticket: Ticket, cookies: list[str]) -> web.Response:
+        return _redirect(self._callback_url(request, replace(ticket, target="")), cookies)
+
+    def _callback_url(self, request: web.Request, ticket: Ticket) -> str:
+        """Audit a sign-in, and return the URL that takes its code to the app."""
         tenant, app_id, hostname = ticket.audience
+        person = f"{'password' if ticket.account else 'user'}:{ticket.user}"
         details = {
-            "subject": f"{'password' if ticket.account else 'user'}:{ticket.user}",
+            "subject": ticket.user if ticket.is_link else person,
             "tenant": tenant,
             "app_id": app_id,
             "hostname": hostname,
@@ -447,8 +505,8 @@ class SignInPages:
         }
         self._context.audit.event("app.sign_in", details)
         expires = int(time.time()) + CODE_SECONDS
-        code = self._tickets.seal(Purpose.CODE, replace(ticket, expires=expires, target=""))
-        return _redirect(f"{ticket.origin}{CALLBACK_PATH}?code={code}", cookies)
+        code = self._tickets.seal(Purpose.CODE, replace(ticket, expires=expires))
+        return f"{ticket.origin}{CALLBACK_PATH}?code={code}"
 
 
 def _may_skip_form(request: web.Request, ticket: Ticket) -> bool:
@@ -521,6 +579,10 @@ def _page(status: int, title: str, text: str, action: str = "") -> web.Response:
 
 def _html(status: int, body: bytes) -> web.Response:
     return web.Response(status=status, body=body, headers=browser.PAGE_HEADERS)
+
+
+def _frameable(status: int, body: bytes) -> web.Response:
+    return web.Response(status=status, body=body, headers=pages.FRAMEABLE_HEADERS)
 
 
 def _redirect(location: str, cookies: Iterable[str]) -> web.Response:

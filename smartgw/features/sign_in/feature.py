@@ -11,8 +11,9 @@ from aiohttp.typedefs import Handler
 
 from smartgw.control.api.access import AccessGuard
 from smartgw.control.api.authentication import TOKEN_SECONDS, LinkSession
+from smartgw.control.api.operations import BoundOperation
 from smartgw.control.context import Context
-from smartgw.control.feature import Feature
+from smartgw.control.feature import Feature, PathParameter, Tag
 from smartgw.features.apps.parsed import readable_rules
 from smartgw.features.apps.queries import get_rules
 from smartgw.features.apps.records import Policy, RulesHead
@@ -21,7 +22,15 @@ from smartgw.features.credentials.settings import OidcConfig
 from smartgw.features.sign_in.api import SignInPages, is_sign_in
 from smartgw.features.sign_in.data.sign_outs import SIGN_OUTS, SignOut, keys_for, plan_sign_out
 from smartgw.features.sign_in.data.tickets import Tickets
-from smartgw.features.sign_in.data.topics import CLAIM_CODE, DENIED, SIGN_OUT, SIGN_OUT_RECORDS
+from smartgw.features.sign_in.data.topics import (
+    CLAIM_CODE,
+    DENIED,
+    LINK_APPS,
+    SIGN_OUT,
+    SIGN_OUT_RECORDS,
+)
+from smartgw.features.sign_in.links.api import LinksApi
+from smartgw.features.sign_in.links.records import ID_PATTERN, LINKS, Link, id_of_key
 from smartgw.proxy.plugins.sign_in import EMAIL
 from smartgw.settings.keys import load_encryptor
 from smartgw.state.config_state import ConfigState, StateChange, StateDiff
@@ -77,16 +86,23 @@ def _using_provider(state: ConfigState, keys: Iterable[str]) -> Iterator[str]:
 
 
 class SignInFeature(Feature):
-    """Signs the visitors of apps in, with a password or through the identity provider."""
+    """Signs the visitors of apps in, with a password, a link or the identity provider."""
 
     data = "smartgw.features.sign_in.data.extension"
     problems = (SIGN_IN_FAILING,)
+    api_tags = (Tag("links", "Links that sign their holders in to one private app."),)
+    path_parameters = (
+        PathParameter("link_id", "The ID of a link.", example="4f1c9ab2d7e0", pattern=ID_PATTERN),
+    )
 
     def __init__(self, context: Context, credentials: CredentialsFeature) -> None:
         super().__init__(context)
         self._credentials = credentials
         self._pages: SignInPages | None = None
         self._sign_out_lock = asyncio.Lock()
+
+    def routes(self) -> Iterable[BoundOperation]:
+        return LinksApi(self.context).routes()
 
     def mount(self, application: web.Application, guard: AccessGuard) -> None:
         # This cannot be a route, because the dashboard has the path of the redirect URI.
@@ -109,6 +125,9 @@ class SignInFeature(Feature):
     def apply(self, state: ConfigState, changed: StateDiff) -> None:
         if records := {key: state.get(key, SignOut) for key in changed.of(SIGN_OUTS)}:
             self.context.data_plane.publish(SIGN_OUT_RECORDS, records)
+        if links := {id_of_key(key): state.get(key, Link) for key in changed.of(LINKS)}:
+            apps = {link_id: link and link.app_id for link_id, link in links.items()}
+            self.context.data_plane.publish(LINK_APPS, apps)
 
     def configure(self) -> None:
         context = self.context

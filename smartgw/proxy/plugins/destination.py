@@ -32,6 +32,7 @@ class Clearance:
         form: reads the body for method overrides, or None.
         admitted: the destination, configuration and caller that `refusal` last accepted.
         one_spelling: the apps that were last seen without a host that removes `/v1`.
+        has_used_link: whether a link has admitted the request, which opens only its own app.
     """
 
     def __init__(self) -> None:
@@ -39,6 +40,7 @@ class Clearance:
         self.form: FormScanner | None = None
         self.admitted: tuple[object, ...] = ()
         self.one_spelling: set[str] = set()
+        self.has_used_link = False
 
 
 def clearance_of(routed: Routed) -> Clearance:

@@ -64,6 +64,7 @@ DOES_IO = _patterns("""
         joining keys readiness replicas
     smartgw.features.remote: source
     smartgw.features.sign_in: failures form logins records
+    smartgw.features.sign_in.links: pages records
     smartgw.features.status: apps avoided_hosts domain_propagation hostnames
     smartgw.features.status.outages: evidence reader store
     smartgw.features.tenants: admission deletion former memory names_api overview_api records

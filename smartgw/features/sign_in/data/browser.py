@@ -14,6 +14,9 @@ from smartgw.proxy.plugins.sign_in_cookies import COOKIE_PREFIX
 SESSION_COOKIE: Final = f"{COOKIE_PREFIX}session"
 ACCOUNT_PREFIX: Final = f"{COOKIE_PREFIX}user-"
 """Followed by an account and its realm. Each has a session, because routes can list other users."""
+LINK_COOKIE: Final = f"{ACCOUNT_PREFIX}link"
+"""The session of the link that was opened last, so that links cannot fill the Cookie header."""
+FRAMED_LINK_COOKIE: Final = f"{ACCOUNT_PREFIX}framed-link"
 SIGNED_OUT: Final = "signed-out"
 """The value of `SESSION_COOKIE` that keeps the provider from signing the visitor right back in."""
 _STATE_PREFIX: Final = f"{COOKIE_PREFIX}state-"
@@ -106,7 +109,9 @@ def link(label: str, url: str, *, new_tab: bool = False) -> str:
 
 def set_cookie(name: str, value: str = "", seconds: int = 0) -> str:
     """Return a Set-Cookie value. The defaults delete the cookie."""
-    return f"{name}={value}; Max-Age={seconds}; Path=/; Secure; HttpOnly; SameSite=Lax"
+    # Browsers send a partitioned cookie only below the top-level site where they received it.
+    scope = "None; Partitioned" if name == FRAMED_LINK_COOKIE else "Lax"
+    return f"{name}={value}; Max-Age={seconds}; Path=/; Secure; HttpOnly; SameSite={scope}"
 
 
 def state_name(value_digest: str) -> str:

@@ -6,6 +6,7 @@ from smartgw.features.sign_in.data.sign_outs import SignOut
 from smartgw.features.sign_in.data.topics import (
     ADMITS_PERSON,
     FIND_USER,
+    LINK_APPS,
     SIGN_OUT_RECORDS,
     PersonQuery,
     UserHash,
@@ -23,10 +24,12 @@ def install(plane: LocalDataPlane) -> None:
     """Provide the gate, which is loaded when the first request needs it."""
     sign_outs: dict[str, SignOut] = {}
     plane.handlers.subscribe(SIGN_OUT_RECORDS, partial(merge_into, sign_outs))
+    link_apps: dict[str, str] = {}
+    plane.handlers.subscribe(LINK_APPS, partial(merge_into, link_apps))
 
     @cache
     def gate() -> Plugin:
-        sessions = Sessions(plane, sign_outs)
+        sessions = Sessions(plane, sign_outs, link_apps)
         plane.extensions.append(sessions)
         return Gate(plane.proxy, sessions)
 

@@ -31,6 +31,7 @@ from smartgw.features.sign_in.data.tickets import (
 from smartgw.features.sign_in.data.unasked_passwords import AppPassword
 from smartgw.proxy.plugins.basic_auth import BasicAuthPlugin, withhold_password
 from smartgw.proxy.plugins.caching import made_uncacheable
+from smartgw.proxy.plugins.destination import clearance_of
 from smartgw.proxy.plugins.headers import HeaderChanges, change_request
 from smartgw.proxy.plugins.passwords import password_refusal
 from smartgw.proxy.plugins.platform_passwords import without_platform_password
@@ -70,6 +71,7 @@ _SIGN_IN_FIRST: Final = PluginRefusal(Reason.UNAUTHORIZED, "sign in with a brows
 _BASIC_CHALLENGE: Final = PluginRefusal(
     Reason.PASSWORD_REQUIRED, lines=(b'WWW-Authenticate: Basic realm="Sign in", charset="UTF-8"',)
 )
+_LINK_COOKIES: Final = (browser.LINK_COOKIE, browser.FRAMED_LINK_COOKIE)
 _COOKIE_PREFIX: Final = COOKIE_PREFIX.lower().encode()
 _PAGE_LINES: Final = tuple(": ".join(header).encode() for header in browser.PAGE_HEADERS.items())
 _SIGN_IN_LINK: Final = browser.link("Sign in again", "/")
@@ -141,6 +143,9 @@ class GateVisit:
         """Admit or reject the request, or ask the visitor to sign in."""
         if _admits_key(rule, exchange):
             return None
+        if (link := self._link_session(rule, exchange)) is not None:
+            clearance_of(routed).has_used_link = True
+            return self._admit(exchange, routed, link)
         if rule.users:
             return self._authorize_user(rule, exchange, routed)
         if _has_key(exchange) and browser.SESSION_COOKIE not in self._cookies:
@@ -153,6 +158,22 @@ class GateVisit:
         if session is None or not rule.allows(session.ticket.email, session.groups):
             return Decide(partial(self._challenge, rule, exchange, session))
         return self._admit(exchange, routed, session)
+
+    def _link_session(self, rule: SignInPlugin, exchange: Exchange) -> Session | None:
+        """Return the session of a link, if that is what admits the visitor."""
+        names = [name for name in _LINK_COOKIES if name in self._cookies]
+        if not (names and _guards_whole_app(rule, exchange)):
+            return None
+        # Anybody can send a visitor to a link, which must not change who they are.
+        now = time.time()
+        if any(session.passes(rule, now) for session in self._all_sessions(exchange, now)):
+            return None
+        assert exchange.vhost is not None
+        for session in filter(None, (self._session(exchange, name) for name in names)):
+            # For a route to another app, `_session` returns what it has verified for the first.
+            if session.ticket.is_link and session.ticket.audience[1] == exchange.vhost.app_id:
+                return session if self._admits_hostname(rule, exchange) else None
+        return None
 
     def _authorize_user(self, rule: SignInPlugin, exchange: Exchange, routed: Routed) -> Outcome:
         if not self._admits_hostname(rule, exchange):
@@ -307,6 +328,8 @@ class GateVisit:
         """Return whether any entry of the app admits one of the browser's sessions."""
         now = time.time()
         sessions = self._all_sessions(exchange, now)
+        if any(session.ticket.is_link for session in sessions):
+            return True
         rules = self._sessions.rules(exchange)
         return any(session.passes(rule, now) for session in sessions for rule in rules)
 
@@ -386,6 +409,15 @@ class GateVisit:
 
 def _has_key(exchange: Exchange) -> bool:
     return exchange.consumer is not None and exchange.consumer.kind is ConsumerKind.KEY
+
+
+def _guards_whole_app(rule: SignInPlugin, exchange: Exchange) -> bool:
+    """Return whether an entry is the app's own, and not the platform's or only a route's."""
+    assert exchange.vhost is not None
+    rules = exchange.vhost.config.rules
+    if rule.is_platform or rules is None:
+        return False
+    return any(plugin.text == rule.text for plugin in rules.rules.plugins)
 
 
 def _admits_key(rule: SignInPlugin, exchange: Exchange) -> bool:

@@ -30,6 +30,7 @@ from smartgw.proxy.plugins.sign_in import SignInPlugin
 from smartgw.proxy.worker.data_plane import Extension, LocalDataPlane
 from smartgw.settings.gateway import Settings
 from smartgw.transport.exchange import Exchange
+from smartgw.transport.headers import ORIGIN
 from smartgw_hosts.cache import MIB, Cache
 from smartgw_hosts.protocol.identity import decode64, encode64
 
@@ -112,7 +113,7 @@ class Session:
             self.lines.append(b"Remote-Groups: " + ",".join(names).encode().strip())
 
     def passes(self, rule: SignInPlugin, now: float) -> bool:
-        """Return whether an entry admits the session."""
+        """Return whether an entry lists the session's person. A link is nobody."""
         ticket = self.ticket
         if not ticket.account:
             return rule.allows(ticket.email, self.groups)
@@ -123,8 +124,11 @@ class Session:
 class Sessions(Extension):
     """The sessions of one process."""
 
-    def __init__(self, plane: LocalDataPlane, sign_outs: Mapping[str, SignOut]) -> None:
+    def __init__(
+        self, plane: LocalDataPlane, sign_outs: Mapping[str, SignOut], link_apps: Mapping[str, str]
+    ) -> None:
         self._plane = plane
+        self._link_apps = link_apps
         self._sign_outs = sign_outs
         self.configure(plane.settings)
 
@@ -163,12 +167,15 @@ class Sessions(Extension):
 
     def is_valid(self, session: Session, now: float) -> bool:
         """Return whether a session has neither expired nor ended, nor predates the settings."""
+        ticket = session.ticket
+        if ticket.is_link and self._link_apps.get(ticket.account) != ticket.audience[1]:
+            return False
         if self._sign_outs:
             for key in session.sign_out_keys:
                 record = self._sign_outs.get(key)
-                if record is not None and record.ends(session.ticket.signed_in):
+                if record is not None and record.ends(ticket.signed_in):
                     return False
-        return now < session.ticket.expires and session.opened_by is self._tickets
+        return now < ticket.expires and session.opened_by is self._tickets
 
     async def end(self, exchange: Exchange, session: Session) -> bool:
         """End a session on all gateways. Return False if that failed."""
@@ -285,9 +292,9 @@ class Sessions(Extension):
         code = self._open(Purpose.CODE, text, exchange, now)
         if code is None:
             return None
-        state = browser.find_state(cookies, code.app_cookie)
+        target = _link_target(code, exchange) if code.is_link else _saved_target(code, cookies)
         # The wrong browser uses up the code too, because an attacker may have the state cookie.
-        if not await self._plane.control.call(CLAIM_CODE, code.app_cookie) or state is None:
+        if not await self._plane.control.call(CLAIM_CODE, code.app_cookie) or target is None:
             return None
         session = Ticket(
             expires=code.session_end,
@@ -298,6 +305,8 @@ class Sessions(Extension):
             audience=code.audience,
             scope=code.scope,
             account=code.account,
+            is_link=code.is_link,
+            is_framed=code.is_framed,
             user=code.user,
             email=code.email,
             groups=sorted(self._named_groups(exchange).intersection(code.groups)),
@@ -306,9 +315,8 @@ class Sessions(Extension):
         )
         if not self.is_valid(Session(session, tickets), now):
             return None
-        target = quote_target(decode64(state.partition(".")[2]))
         # The location is absolute, so that a target such as //example.com stays on this origin.
-        return code.origin + target, [
+        return code.origin + quote_target(target), [
             self._cookie(session, now),
             browser.set_cookie(browser.state_name(code.app_cookie)),
         ]
@@ -324,10 +332,10 @@ class Sessions(Extension):
         hostname = settings.hostnames[0]
         port = _port_of(origin)
         if origin.startswith("https:"):
-            return f"https://{hostname}{port and _public_port(settings)}"
+            return f"https://{hostname}{port and public_port(settings)}"
         if is_localhost(hostname):
             return f"http://{hostname}{port}"
-        return f"https://{hostname}{_public_port(settings)}"
+        return f"https://{hostname}{public_port(settings)}"
 
     def _open(self, purpose: Purpose, text: str, exchange: Exchange, now: float) -> Ticket | None:
         ticket = None if self._tickets is None else self._tickets.open(purpose, text, now)
@@ -354,6 +362,18 @@ class Sessions(Extension):
         return [plugin for plugin in plugins if isinstance(plugin, SignInPlugin)]
 
 
+def _saved_target(code: Ticket, cookies: Mapping[str, str]) -> bytes | None:
+    """Return the page at which a sign-in began, or None if it began in another browser."""
+    state = browser.find_state(cookies, code.app_cookie)
+    return None if state is None else decode64(state.partition(".")[2])
+
+
+def _link_target(code: Ticket, exchange: Exchange) -> bytes | None:
+    """Return the page that a link opens, or None if the code did not come from the link's page."""
+    is_from_link = exchange.request.captured.get(ORIGIN) == code.api.encode()
+    return code.target.encode() if is_from_link else None
+
+
 def origin_of(exchange: Exchange) -> str:
     """Return a request's origin. It has the scheme HTTPS, except for plain HTTP on localhost."""
     assert exchange.routed is not None
@@ -375,6 +395,8 @@ def quote_target(target: bytes) -> str:
 
 def cookie_name_of(ticket: Ticket) -> str:
     """Return the name of the app's cookie for a session."""
+    if ticket.is_link:
+        return browser.FRAMED_LINK_COOKIE if ticket.is_framed else browser.LINK_COOKIE
     if not ticket.account:
         return browser.SESSION_COOKIE
     return browser.ACCOUNT_PREFIX + ticket.account + ticket.realm
@@ -396,7 +418,7 @@ def _scope(groups: Iterable[str]) -> str:
     return digest("\n".join(sorted(groups)))[:8]
 
 
-def _public_port(settings: Settings) -> str:
+def public_port(settings: Settings) -> str:
     """Return the gateway's public HTTPS port as ":8443", or "" for the default port."""
     listening = (int(address.rpartition(":")[2]) for address in settings.listen.https)
     port = settings.section(CertsConfig).redirect_port or next(listening, 443)

@@ -15,6 +15,8 @@ START_PATH: Final = "/sign-in"
 """On the API hostname."""
 PASSWORD_PATH: Final = "/sign-in/password"
 """The form on the API hostname."""
+LINK_PATH: Final = "/sign-in/link"
+"""Where links lead, on the API hostname."""
 API_SIGN_OUT_PATH: Final = "/sign-out"
 """On the API hostname, where no app's service worker can intercept it."""
 CALLBACK_PATH: Final = "/.smartgw/callback"
@@ -32,7 +34,7 @@ class Purpose(StrEnum):
     """The steps of a sign-in, in order. A ticket is valid for only one of them.
 
     With a password, FORM replaces REQUEST, STATE and CONSENT. LOGIN is a cookie of the API
-    hostname, and SESSION is a cookie of the app's hostname.
+    hostname, and SESSION is a cookie of the app's hostname. A link begins with CODE.
     """
 
     REQUEST = "request"
@@ -61,8 +63,10 @@ class Ticket:
         rule: the digest of the `sign_in` entry whose password the form asks for.
         route: the name of the route that led to the form, if the app has routes.
         realm: the `realm` of that entry.
-        target: where to start again if the form has expired.
-        account: the `account_id` of a visitor who has entered a password.
+        target: where to start again if the form has expired, or the page that a link opens.
+        account: the `account_id` of a visitor who has entered a password, or a link's ID.
+        is_link: whether the visitor has opened a link, which then is their account.
+        is_framed: whether they have done so in a frame.
         signed_in: when the visitor was identified, in Unix milliseconds.
         lifetime: how many seconds after `signed_in` the session ends.
         user, email, groups: the visitor. `email` is empty unless it is verified.
@@ -88,6 +92,8 @@ class Ticket:
     realm: str = ""
     target: str = ""
     account: str = ""
+    is_link: bool = False
+    is_framed: bool = False
     signed_in: int = 0
     lifetime: int = SESSION_SECONDS
     user: str = ""

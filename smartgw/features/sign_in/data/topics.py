@@ -62,3 +62,5 @@ DENIED: Final = ChannelEvent[dict[str, str]]("sign-in denied")
 SIGN_OUT: Final = Rpc[SignOut, bool]("sign out")
 """Ends a session on all gateways. Returns False if that could not be stored."""
 SIGN_OUT_RECORDS: Final = KeyedTopic[SignOut]("sign-outs", Stage.API_KEYS)
+LINK_APPS: Final = KeyedTopic[str]("links", Stage.API_KEYS)
+"""The app of each link that has not been revoked, by the link's ID."""

@@ -17,6 +17,7 @@ from smartgw.base.secrets import Secret, secret_key
 from smartgw.control.api.operations import Operation, OperationScope
 from smartgw.features.apps.records import Policy
 from smartgw.features.credentials.tokens.records import ApiToken
+from smartgw.proxy.plugins.scrypt import hash_password
 from smartgw.routing.access_config import BudgetGroup
 from smartgw.settings.keys import load_encryptor
 from smartgw.state.kinds import encode, key_of
@@ -38,6 +39,7 @@ ATTEMPTS = 6
 """Periodic work may coincide with a call, but only a scan by the call itself does so every time."""
 OLD = Customer(1)
 GUARD = {"plugins": [{"ip_filter": {"allow": ["192.0.2.0/24"]}}]}
+PRIVATE = {"plugins": [{"sign_in": {"users": {"anna": hash_password(b"secret", bytes(16))}}}]}
 DOMAIN = "apps/NEW/domains/NEW.example.org"
 Counts = dict[str, Counter[str]]
 """The lines that each function ran, by step."""
@@ -81,6 +83,11 @@ LIFE: list[tuple[str, Any]] = [
     ("POST apps/NEW/join-tokens", {}),
     ("DELETE join-tokens/TOKEN_ID", None),
     ("POST apps/NEW/join-tokens?again", {}),
+    ("PUT apps/NEW/rules?force=true", PRIVATE),
+    ("POST apps/NEW/links", {}),
+    ("GET apps/NEW/links", None),
+    ("DELETE apps/NEW/links/ID", None),
+    ("POST apps/NEW/links?again", {}),
     ("PUT budget-groups/NEW?tenant=OWNER", {"day": 100}),
     ("GET budget-groups/NEW?tenant=OWNER", None),
     ("PATCH budget-groups/NEW?tenant=OWNER", {"day": 200}),

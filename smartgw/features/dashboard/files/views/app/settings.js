@@ -22,6 +22,7 @@ import { labelList } from "../shared/common.js";
 import { settingText } from "../shared/settings-form.js";
 import { unregisteredApp } from "../shared/unregistered.js";
 import { APP_SETTINGS, editApp } from "./general.js";
+import { linksCard, loadLinks } from "./links.js";
 import { ownerCard } from "./move.js";
 import { loadPolicy, peopleCard } from "./people.js";
 
@@ -37,13 +38,14 @@ export default {
       get("discovery/owner", { app: params.app }),
       ownerCandidates(),
     ]);
-    return { app, owner: placement.owner, clusters, policy: await loadPolicy(app) };
+    const [policy, links] = await Promise.all([loadPolicy(app), loadLinks(app)]);
+    return { app, owner: placement.owner, clusters, policy, links };
   },
 
-  render({ app, owner, clusters, policy }, { params }) {
+  render({ app, owner, clusters, policy, links }, { params }) {
     if (app === null) return unregisteredApp(params.app, "settings");
     return html`<div class="stack">
-      ${generalCard(app)} ${peopleCard(app, policy)}
+      ${generalCard(app)} ${peopleCard(app, policy)} ${linksCard(app, links)}
       ${ownerCard(app, owner, clusters)} ${can("write") ? dangerCard(app) : nothing}
     </div>`;
   },

@@ -1,0 +1,1 @@
+"""Links that sign their holders in to one private app."""
