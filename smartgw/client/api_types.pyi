@@ -93,6 +93,9 @@ class AppResource(TypedDict):
     acme: bool
     policy: NotRequired[str | None]
     avoid_bad_hosts: bool
+    sleep_after: int | None
+    expires_at: NotRequired[str | None]
+    expire_after: NotRequired[int | None]
     etag: str
     updated_at: str
     app_id: str
@@ -1514,6 +1517,7 @@ class RoutingSettings(TypedDict):
     sticky: Literal["cookie", "address"] | StickyCookie | StickyHeader | None
     plain_http: bool
     avoid_bad_hosts: bool
+    sleep_after: int | None
 
 class RulesAdvice(TypedDict):
     route: str | None

@@ -117,6 +117,8 @@ class AppConfig:
         provider_secrets: the API keys of a catalog's providers by secret name, still encrypted.
         avoid_bad_hosts: the scores of the app's hosts and URLs are kept and consulted. If another
             app's route sends a request to these hosts, this setting applies too.
+        sleep_after: the app's idle time in seconds, or None if requests cannot wake it.
+        depends_on_visits: the app sleeps or expires when nobody visits it.
         load: returns the config with its rules, if they are compiled only at first use. Until then,
             `rules` refuses every request. The lookups of a `Snapshot` never return such a config.
     """
@@ -144,6 +146,8 @@ class AppConfig:
     restricted: dict[str, Networks] | None = None
     overridden_policies: tuple[str, ...] = ()
     avoid_bad_hosts: bool = True
+    sleep_after: int | None = None
+    depends_on_visits: bool = False
     load: Callable[[], AppConfig] | None = None
     protection: Protection | None = field(default=None, repr=False, compare=False)
 

@@ -118,11 +118,15 @@ class Poll:
         version: the version that the gateway has from this process of the agent, or 0.
         rejected: what the gateway has rejected in that version.
         urls: the URLs of the apps that are new in that version, by app id, for the agent to print.
+        idle: the agent's apps that no gateway has had a request for in their idle time.
+        wanted: the agent's apps that requests are waiting for.
     """
 
     version: int = 0
     rejected: tuple[ContainerProblem, ...] = ()
     urls: Mapping[str, str] = field(default_factory=dict)
+    idle: frozenset[str] = frozenset()
+    wanted: frozenset[str] = frozenset()
 
 
 def container_name(text: str) -> str:
@@ -213,7 +217,8 @@ def read_inventory(data: bytes) -> tuple[InventoryMessage, tuple[ContainerProble
 def encode_poll(poll: Poll) -> bytes:
     """Return a poll as JSON."""
     document = {"version": poll.version, "rejected": _problems_to_json(poll.rejected)}
-    return _dump({**document, "urls": poll.urls} if poll.urls else document)
+    optional = {"urls": poll.urls, "idle": sorted(poll.idle), "wanted": sorted(poll.wanted)}
+    return _dump(document | {name: value for name, value in optional.items() if value})
 
 
 def read_poll(data: bytes) -> Poll:
@@ -226,7 +231,16 @@ def read_poll(data: bytes) -> Poll:
         version=_read_integer(document.get("version"), "version", minimum=0),
         rejected=_read_problems(document, "rejected"),
         urls={app: _printable(url, MAX_MESSAGE_LENGTH) for app, url in urls.items()},
+        idle=_read_apps(document, "idle"),
+        wanted=_read_apps(document, "wanted"),
     )
+
+
+def _read_apps(document: Mapping[str, object], name: str) -> frozenset[str]:
+    apps = document.get(name, [])
+    if not isinstance(apps, list) or len(apps) > MAX_CONTAINERS:
+        raise ValueError(f"{name}: must be a list of at most {MAX_CONTAINERS} app ids")
+    return frozenset(map(check_app_id, apps))
 
 
 def _dump(value: object) -> bytes:

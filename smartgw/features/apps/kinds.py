@@ -13,7 +13,6 @@ from smartgw.base.hostnames import wildcard_of
 from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.base.reserved_names import Reserved
 from smartgw.base.secrets import find_secret_references
-from smartgw.features.apps.access_config import format_version
 from smartgw.features.apps.deleted import DELETED_APP_KIND, was_deleted
 from smartgw.features.apps.domain_keys import DOMAINS
 from smartgw.features.apps.effects import app_effects
@@ -328,8 +327,8 @@ KINDS: Final = (
         key=lambda app: app_key(app.app_id),
         read=read_app,
         write=write_app,
-        version=2,
-        version_of=lambda app: format_version(app.access),
+        version=3,
+        version_of=lambda app: app.format_version,
         describe=lambda name: f"app {check_app_id(bytes.fromhex(name).decode())}",
         tenants=lambda app: (app.effective_tenant,),
         references=_app_references,

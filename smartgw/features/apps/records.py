@@ -31,9 +31,20 @@ from smartgw.base.hostnames import (
 from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.base.reserved_names import default_label
 from smartgw.base.secrets import find_secret_references
-from smartgw.control.api.models import AppId, Id, Model, Writable, checked_by, request_model
+from smartgw.control.api.models import (
+    AppId,
+    Id,
+    Model,
+    RequestTime,
+    Writable,
+    checked_by,
+    parse_unix_time,
+    request_model,
+)
+from smartgw.control.api.responses import rfc3339
 from smartgw.features.apps.access_config import (
     ACCESS_CONFIG_FIELDS,
+    format_version,
     read_access_config,
     write_access_config,
 )
@@ -67,6 +78,8 @@ MAX_LABELS: Final = 64
 MAX_OWNER_EPOCH: Final = (1 << 32) - 1
 MAX_HOSTNAMES: Final = 1_000
 MAX_ORIGINS: Final = 100
+MAX_SLEEP_AFTER: Final = 30 * 86_400
+MAX_EXPIRE_AFTER: Final = 365 * 86_400
 _LABEL_KEY = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9._/-]{0,61}[A-Za-z0-9])?\Z")
 LABEL_DESCRIPTION: Final = (
     "The app's subdomain under each base domain. If null, the app ID is used, provided it is a "
@@ -338,11 +351,55 @@ class App:
             )
         ),
     ] = True
+    sleep_after: Annotated[
+        Annotated[int, Field(ge=1, le=MAX_SLEEP_AFTER)] | None,
+        OPTIONAL,
+        Writable(
+            examples=[None],
+            description=(
+                "The seconds without a request after which the event `app.idle` is sent. While "
+                "the app has no host, it is `sleeping`, and requests wait and cause `app.wanted`. "
+                "If null, the app never sleeps."
+            ),
+        ),
+    ] = None
+    expires_at: Annotated[
+        Annotated[float, stored_as(RequestTime, load=parse_unix_time, dump=rfc3339)] | None,
+        OPTIONAL,
+        Writable(
+            RequestTime | None,
+            examples=[None],
+            json_schema_extra={"format": "date-time"},
+            description="When the app is deleted, with a UTC offset, or null for never.",
+        ),
+    ] = None
+    expire_after: Annotated[
+        Annotated[int, Field(ge=1, le=MAX_EXPIRE_AFTER)] | None,
+        OPTIONAL,
+        Writable(
+            examples=[None],
+            description=(
+                "The seconds without a request after which the app is deleted, or null for never."
+            ),
+        ),
+    ] = None
 
     def __post_init__(self) -> None:
         # Every request, stored record and copy passes here, so the default tenant has one spelling.
         if self.tenant == DEFAULT_TENANT:
             object.__setattr__(self, "tenant", None)
+
+    @property
+    def format_version(self) -> int:
+        """The lowest version of the record that can hold this app."""
+        if self.depends_on_visits or self.expires_at is not None:
+            return 3
+        return format_version(self.access)
+
+    @property
+    def depends_on_visits(self) -> bool:
+        """Whether the app sleeps or expires when nobody visits it."""
+        return self.sleep_after is not None or self.expire_after is not None
 
     @property
     def policy_key(self) -> str | None:
@@ -467,6 +524,8 @@ class App:
             acme=self.acme,
             named_policy=self.policy,
             avoid_bad_hosts=self.avoid_bad_hosts,
+            sleep_after=self.sleep_after,
+            depends_on_visits=self.depends_on_visits,
             # Backends need it too, because a forwarded request names only its backend.
             wide_cookies=in_kubernetes and self.effective_tenant == DEFAULT_TENANT,
         )
@@ -493,6 +552,7 @@ def register(
     labels: Mapping[str, str] | None = None,
     timeouts: Mapping[str, int | None] | None = None,
     sticky: object = None,
+    expires_at: str | None = None,
     **other_fields: Any,
 ) -> App:
     """Build an app in canonical form from the validated fields of an API request."""
@@ -508,6 +568,8 @@ def register(
         labels=tuple(sorted(labels.items())),
         timeouts=TimeoutOverrides(**timeouts) if timeouts else _DEFAULT_TIMEOUTS,
         sticky=read_sticky(sticky),
+        # The stored form has milliseconds, and must read back as an equal record.
+        expires_at=parse_unix_time(rfc3339(parse_unix_time(expires_at))) if expires_at else None,
         **other_fields,
     )
 

@@ -28,8 +28,8 @@ _EDITS = (
     *((name, anchor, f"{line}\n{anchor}") for name, anchor, line in _ADDITIONS),
     (
         "features/apps/kinds.py",
-        "version=2,\n        version_of=lambda app: ",
-        "version=3,\n        version_of=lambda app: 3 if app.novelty else ",
+        "version=3,\n        version_of=lambda app: ",
+        "version=4,\n        version_of=lambda app: 4 if app.novelty else ",
     ),
 )
 

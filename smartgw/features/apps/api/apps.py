@@ -77,6 +77,7 @@ class RoutingSettings(Model):
     sticky: StickyName = Field(examples=["cookie"], description=STICKY_DESCRIPTION)
     plain_http: bool = Field(examples=[False])
     avoid_bad_hosts: bool = Field(examples=[True])
+    sleep_after: int | None = Field(examples=[None])
 
 
 # A response includes every `AppWrite` field. Fields are redeclared here so that they are documented

@@ -128,6 +128,12 @@ OPTIONS: Final = (
         _sticky,
     ),
     _switch("avoid_bad_hosts", "whether requests avoid a host that keeps failing or is slow"),
+    Option(
+        "sleep_after",
+        "DURATION",
+        'time without requests after which the app may be stopped until the next one, or "never"',
+        or_unset(partial(parse_duration, high="30d"), "never"),
+    ),
     _switch("plain_http", "whether to also serve the app over plain HTTP"),
     Option(
         "exposure",

@@ -50,6 +50,13 @@ export const APP_SETTINGS = [
     flag: "timeout",
   },
   { ...LIMIT, name: "timeouts.idle", label: "Idle timeout (seconds)", flag: "idle-timeout" },
+  {
+    ...LIMIT,
+    name: "sleep_after",
+    label: "Sleep after (seconds without requests)",
+    placeholder: "Never",
+    unset: "never",
+  },
   { name: "plain_http", label: "Also serve plain HTTP", type: "checkbox" },
   { name: "cors_passthrough", label: "The app handles CORS", type: "checkbox" },
   { name: "avoid_bad_hosts", label: "Avoid failing or slow hosts", type: "checkbox" },
