@@ -4,11 +4,10 @@ from bisect import bisect_left
 from collections.abc import Callable
 from typing import Any, Final
 
-from smartgw.base import slices
 from smartgw.base.persistent_map import PersistentMap
 
 _MAX_INSERTIONS: Final = 128
-"""With more changes than this, all keys are sorted again, in slices."""
+"""With more changes than this, all keys are sorted again."""
 
 
 class SortedKeys:
@@ -19,17 +18,16 @@ class SortedKeys:
         self._order = order
         self._latest: tuple[PersistentMap[str, Any], list[str]] = PersistentMap(), []
 
-    async def of(self, table: PersistentMap[str, Any]) -> list[str]:
+    def of(self, table: PersistentMap[str, Any]) -> list[str]:
         """Return a map's keys, at the cost of the changes since the last call."""
         before, keys = self._latest
         if table is before:
             return keys
-        changed = await slices.select(table.changed_keys(before), self._accepts)
+        changed = list(filter(self._accepts, table.changed_keys(before)))
         if len(changed) > _MAX_INSERTIONS:
-            present = await slices.select({*keys, *changed}, table.__contains__)
-            keys = await slices.sort(present, key=self._order)
+            present = filter(table.__contains__, {*keys, *changed})
+            keys = sorted(present, key=self._order)
         elif changed:
-            keys = keys.copy()  # another call may still be reading the list
             for key in changed:
                 position = bisect_left(keys, self._order(key), key=self._order)
                 end = position + (key in before)

@@ -6,7 +6,7 @@ import logging
 import time
 from collections.abc import Callable, Collection, Iterable, Sequence
 
-from smartgw.base import pacing
+from smartgw.base import startup
 from smartgw.base.os import memory
 from smartgw.control.health import history
 from smartgw.control.health.heartbeat import gateway_subject
@@ -62,7 +62,7 @@ class ReadinessTracker:
         if records >= _LARGE_STATE_RECORDS and not self._has_hurried:
             self._has_hurried = True
             held = contextlib.ExitStack()
-            held.enter_context(pacing.starting())
+            held.enter_context(startup.starting())
             task = self._context.tasks.once(self._start_large(held, records), name="large start")
             task.add_done_callback(lambda _: held.close())
 

@@ -1,6 +1,5 @@
 """Stores recent requests for lookup by id, app or host."""
 
-import asyncio
 import heapq
 import math
 from collections import defaultdict
@@ -20,8 +19,6 @@ MAX_SUCCESSES: Final = 10_000
 _KEPT_AFTER_EVICTION: Final = 0.95
 """Eviction visits every queue, so it makes room for more than the next request."""
 _EXPIRY_INTERVAL_SECONDS: Final = 60.0
-_REQUESTS_PER_SLICE: Final = 1000
-"""A search yields to the event loop after about this many requests."""
 FRESH_SECONDS: Final = 10.0
 """Requests that ended this recently share a list that is too short for all of them."""
 RETENTION_SECONDS: Final = 7 * 86_400
@@ -168,7 +165,7 @@ def _evict(queues: _Queues, limit: int) -> None:
             heapq.heappush(largest, (negative_size + 1, heap[0][1], tenant))
 
 
-async def _newest_matches(
+def _newest_matches(
     queues: _Queues,
     is_selected: Callable[[_Key], bool],
     is_match: Callable[[FinishedRequest], bool] | None,
@@ -176,14 +173,8 @@ async def _newest_matches(
 ) -> list[list[FinishedRequest]]:
     """Return the newest `limit` matches of each of the `limit` queues that matched last."""
     newest: list[tuple[float, int, list[FinishedRequest]]] = []
-    scanned = 0
-    # The keys are copied, because requests are added and evicted between slices.
-    for position, key in enumerate(reversed(list(queues))):
-        if scanned >= _REQUESTS_PER_SLICE:
-            scanned = 0
-            await asyncio.sleep(0)
-        scanned += 1
-        if not is_selected(key) or (stored := queues.get(key)) is None:
+    for position, (key, stored) in enumerate(reversed(queues.items())):
+        if not is_selected(key):
             continue
         if len(newest) == limit and stored[-1].ended <= newest[0][0]:
             break  # the remaining queues have been idle for even longer
@@ -191,7 +182,6 @@ async def _newest_matches(
             matches = stored[-limit:]
         else:
             matches = list(islice(filter(is_match, reversed(stored)), limit))[::-1]
-            scanned += len(stored)
         if matches:
             heapq.heappush(newest, (matches[-1].ended, -position, matches))
             if len(newest) > limit:
@@ -275,7 +265,7 @@ class RecentRequestLog:
                 if not stored:
                     del queues[key]
 
-    async def find(
+    def find(
         self,
         limit: int,
         *,
@@ -315,7 +305,7 @@ class RecentRequestLog:
         request_filter = is_match if request_id or host_id or status or text or period else None
         candidates: list[list[FinishedRequest]] = []
         for queues in (self._failures,) if failed else (self._failures, self._successes):
-            candidates += await _newest_matches(queues, is_selected, request_filter, limit)
+            candidates += _newest_matches(queues, is_selected, request_filter, limit)
         merged = heapq.merge(*(_prioritized(stored, now) for stored in candidates))
         found = [match[2] for match in islice(merged, limit)]
         return sorted(found, key=lambda request: request.started, reverse=True)

@@ -128,7 +128,7 @@ class DirectQueries:
             pending = self._call(route, state, query)
             reply = await catch_errors(pending, request_id, "GET", route[0].path)
             if isinstance(reply, Reply):
-                body = hide_hashes(await encode_body(reply.body), caller)
+                body = hide_hashes(encode_body(reply.body), caller)
                 fields = {"Content-Type": "application/json", **reply.headers}
                 self._deliver(exchange, state, b"200 OK", fields, body)
             else:

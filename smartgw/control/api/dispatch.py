@@ -1,12 +1,12 @@
 """Serves API operations over HTTP. A request is authenticated before it is parsed."""
 
+import json
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 from aiohttp import web
 from pydantic import BaseModel
 
-from smartgw.base import slices
 from smartgw.control.api.access import AccessGuard
 from smartgw.control.api.conditions import Conditions
 from smartgw.control.api.operations import (
@@ -95,27 +95,28 @@ def _handler(
             await refuse_body(request, on_bytes)
         permission = operation.permission_for(caller)
         call = ApiRequest(request, caller, path, query, body, permission, conditions, echoed=echoed)
-        return await to_response(await operation_handler(call))
+        return to_response(await operation_handler(call))
 
     return handle
 
 
-async def encode_body(body: object) -> bytes:
+def encode_body(body: object) -> bytes:
     """Return the JSON of a `Reply.body`."""
     if isinstance(body, bytes):
         return body + b"\n"
-    text = body.model_dump_json() if isinstance(body, BaseModel) else await slices.to_json(body)
-    return text.encode() + b"\n"
+    if isinstance(body, BaseModel):
+        return body.model_dump_json().encode() + b"\n"
+    return json.dumps(body, separators=(",", ":"), ensure_ascii=False).encode() + b"\n"
 
 
-async def to_response(reply: Reply | web.StreamResponse) -> web.StreamResponse:
+def to_response(reply: Reply | web.StreamResponse) -> web.StreamResponse:
     """Convert a handler's result to an HTTP response."""
     if isinstance(reply, web.StreamResponse):
         return reply
     if reply.body is None:
         response = web.Response(status=reply.status)
     else:
-        body = await encode_body(reply.body)
+        body = encode_body(reply.body)
         response = web.Response(status=reply.status, body=body, content_type="application/json")
     response.headers.update(reply.headers)
     if reply.etag is not None:

@@ -7,14 +7,14 @@ It is applied atomically, or rejected with 409, 412 or 503.
 import asyncio
 import time
 from bisect import bisect_right
-from collections.abc import Awaitable, Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import islice
 from typing import Any, Final
 
 from pydantic import BaseModel
 
-from smartgw.base import slices
 from smartgw.base.encryption import Encryptor
 from smartgw.base.hostnames import split_hostname_key
 from smartgw.base.sorted_keys import SortedKeys
@@ -65,11 +65,6 @@ from smartgw_hosts.protocol.ids import check_id
 _ATTEMPTS: Final = 6
 _CATCH_UP_SECONDS: Final = 0.05
 """Seconds to wait for a concurrent change before the next attempt."""
-_ROWS_PER_BATCH: Final = 4
-_RECORDS_PER_BATCH: Final = 128
-"""On a busy gateway, each yield takes milliseconds, so smaller batches make a scan take seconds."""
-_MAX_UNSLICED_KEYS: Final = 2_000
-"""Sorting so many keys takes about a millisecond."""
 _STATE_NOT_LOADED: Final = (
     "the shared state has not been loaded yet because NATS has not been reachable"
 )
@@ -138,7 +133,7 @@ class Records:
             return Reply(body=None, status=304, etag=etag, headers=fields)
         return Reply(self.json(store.state, stored), 200, etag, fields)
 
-    async def page(
+    def page(
         self,
         call: ApiRequest,
         members: str,
@@ -168,31 +163,18 @@ class Records:
 
         if among is None:
             among = self._candidates(call, state)
-        is_few = among is not None and len(among) <= _MAX_UNSLICED_KEYS
-        keys = sorted(among or ()) if is_few else await self._sorted.of(state.records)
+        keys = self._sorted.of(state.records) if among is None else sorted(among)
         counted = {}
         if isinstance(call.query, SearchedPage) and call.query.count:
-            keys = await slices.select(keys, is_listed)
+            keys = list(filter(is_listed, keys))
             counted["found"] = len(keys)
         first = bisect_right(keys, f"{self._kind}.{cursor}")
-        rows: list[tuple[str, Stored]] = []
-        async for start in slices.sliced(range(first, len(keys), _RECORDS_PER_BATCH)):
-            rows += (
-                (key, stored)
-                for key in keys[start : start + _RECORDS_PER_BATCH]
-                if is_listed(key) and (stored := state.stored(key))
-            )
-            if len(rows) > limit:
-                break
-        has_more = len(rows) > limit
-        rows = rows[:limit]
-        items: list[dict[str, Any]] = []
-        async for start in slices.sliced(range(0, len(rows), _ROWS_PER_BATCH)):
-            batch = rows[start : start + _ROWS_PER_BATCH]
-            items += (self.json(state, stored) for _, stored in batch)
+        listed = list(islice(filter(is_listed, islice(keys, first, None)), limit + 1))
+        has_more = len(listed) > limit
+        page = filter(None, map(state.stored, listed[:limit]))
         body = {
-            members: items,
-            "next_cursor": rows[-1][0].removeprefix(f"{self._kind}.") if has_more else None,
+            members: [self.json(state, stored) for stored in page],
+            "next_cursor": listed[limit - 1].removeprefix(f"{self._kind}.") if has_more else None,
             "age_seconds": round(store.age or 0.0, 3),
             **counted,
         }
@@ -434,7 +416,7 @@ class Resource:
     shown: RecordSerializer = lambda _, record: kind_for(record).write(record)
     checks: Mapping[str, Callable[[str], str]] = field(default_factory=dict)
     query: type[Page] = Page
-    page: Callable[[Records, ConfigState, ApiRequest], Awaitable[Reply]] | None = None
+    page: Callable[[Records, ConfigState, ApiRequest], Reply] | None = None
     scope: OperationScope = OperationScope.PLATFORM
     docs: Mapping[str, tuple[str, str]] = field(default_factory=dict)
 
@@ -449,8 +431,8 @@ class Resource:
 
         async def page(call: ApiRequest) -> Reply:
             if self.page is None:
-                return await records.page(call, self.plural)
-            return await self.page(records, loaded_store(context).state, call)
+                return records.page(call, self.plural)
+            return self.page(records, loaded_store(context).state, call)
 
         async def read(call: ApiRequest) -> Reply:
             ids = [*self._ids(call).values()]

@@ -18,7 +18,7 @@ from functools import cached_property, partial
 from pathlib import Path
 from typing import Any, Final, Protocol
 
-from smartgw.base import pacing
+from smartgw.base import startup
 from smartgw.base.encryption import Encryptor, sealed_by
 from smartgw.base.os import disk
 from smartgw.control.health.heartbeat import MAX_REFUSALS, ReportedRefusal, StateReport
@@ -403,7 +403,7 @@ class ChangeApplier:
     # ---- the report ----
 
     async def _report_changes(self) -> None:
-        await pacing.after_start()  # the first report computes a checksum of every record
+        await startup.after_start()  # the first report computes a checksum of every record
         self._due.clear()
         if self._unapplied is not None:
             return

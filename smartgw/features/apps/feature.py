@@ -5,7 +5,7 @@ import shlex
 from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 
-from smartgw.base import pacing
+from smartgw.base import startup
 from smartgw.control.api.operations import BoundOperation
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature, PathParameter, Tag
@@ -100,7 +100,7 @@ class AppsFeature(Feature):
         return await asyncio.to_thread(_unreadable_rules, self.context.state, keys)
 
     async def check(self, now: float) -> Sequence[Finding]:
-        if pacing.is_starting():
+        if startup.is_starting():
             return ()
         mistakes = await self._mistakes.check(self.context.state)
         return [*await self._monitor.check(), *mistakes]

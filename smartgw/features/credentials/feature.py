@@ -4,7 +4,6 @@ import time
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-from smartgw.base import slices
 from smartgw.base.jwks import MAX_NAME
 from smartgw.control.api.operations import BoundOperation
 from smartgw.control.context import Context
@@ -121,7 +120,7 @@ class CredentialsFeature(Feature):
         wall_time = time.time()
         if abs(wall_time - self._tokens_read_at) >= _EXPIRY_SCAN_SECONDS:
             self._tokens_read_at = wall_time
-            async for token in slices.sliced(tokens_in(self.context.state, TokenRole.SERVICE)):
+            for token in tokens_in(self.context.state, TokenRole.SERVICE):
                 self._note_expiry(self.context.state, token.key, wall_time)
         tokens = expiry.expiring(self._expiring.values(), wall_time)
         store = self.context.store

@@ -10,7 +10,6 @@ from typing import Annotated, Any, Final, Literal
 
 from pydantic import Field
 
-from smartgw.base import slices
 from smartgw.base.permissions import Permission
 from smartgw.control.api.models import (
     AppId,
@@ -296,10 +295,11 @@ class JoinTokensApi(Endpoints, tag="enrollments"):
             tokens = tokens_of_app(state, query.app)
         elif (tenants := call.service.permissions.tenants) is not None:
             tokens = (token for tenant in tenants for token in tokens_of_tenant(state, tenant))
-        page, total, _ = await slices.top_rows(tokens, attrgetter("token_id"), query.limit, matches)
+        found = sorted(filter(matches, tokens), key=attrgetter("token_id"))
+        page = found[: query.limit]
         body = {
             "tokens": [_token_json(token) for token in page],
-            "next_cursor": page[-1].token_id if total > len(page) else None,
+            "next_cursor": page[-1].token_id if len(found) > len(page) else None,
             "age_seconds": round(store.age or 0.0, 3),
         }
         return Reply(body)

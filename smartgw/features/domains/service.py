@@ -14,7 +14,7 @@ from functools import partial
 from typing import Any, Final
 from weakref import WeakValueDictionary
 
-from smartgw.base import pacing, rendezvous
+from smartgw.base import rendezvous, slices, startup
 from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.features.apps.domain_keys import DOMAINS, domain_key
 from smartgw.features.apps.queries import (
@@ -63,8 +63,8 @@ MAX_REQUESTED: Final = 4
 MAX_WRITE_ATTEMPTS: Final = 6
 STAGGER_SECONDS: Final = 2.0
 """Seconds over which a cluster's gateways stagger the start of a check."""
-BATCH_SIZE, BATCH_PAUSE_SECONDS = 50, 0.002
-"""Claims processed per batch, and seconds to yield to traffic between batches."""
+BATCH_SIZE: Final = 50
+"""A change with more claims than this is taken in by the background task."""
 PRESENCE_SECONDS: Final = 6 * 3_600.0
 """Seconds between a gateway's presence writes. After two missed writes it is considered gone."""
 RETRY_SECONDS: Final = 30.0
@@ -355,31 +355,26 @@ class DomainWatcher:
     # ---- checking ----
 
     async def _run(self) -> None:
-        await pacing.after_start()
+        await startup.after_start()
         # Load the public suffix list in a thread, because it would block the event loop.
         await asyncio.to_thread(is_public_suffix, "com")
         while True:
             self._wake.clear()
             while self._backlog:
-                for key in self._backlog[-BATCH_SIZE:]:
+                keys, self._backlog = self._backlog, []
+                async for key in slices.sliced(keys):
                     with self._tasks.guard("domain watcher"):
                         self._track(key, self._store.state)
-                del self._backlog[-BATCH_SIZE:]
-                await asyncio.sleep(BATCH_PAUSE_SECONDS)
             now = self._clock()
             if self._watched and now >= self._present_until:
                 await self._announce_presence(now)
             self._start_due(now)
-            wait = (
-                max(BATCH_PAUSE_SECONDS, self._due[0][0] - now) if self._due else MAX_SLEEP_SECONDS
-            )
+            wait = self._due[0][0] - now if self._due else MAX_SLEEP_SECONDS
             await wait_at_most(self._wake, min(wait, MAX_SLEEP_SECONDS))
 
     def _start_due(self, now: float) -> None:
         """Start due checks while slots are free."""
-        for _ in range(BATCH_SIZE):
-            if not self._due or self._due[0][0] > now:
-                break
+        while self._due and self._due[0][0] <= now:
             due, key = heapq.heappop(self._due)
             watched = self._watched.get(key)
             if watched is not None and watched.due == due and key not in self._running:
@@ -432,10 +427,8 @@ class DomainWatcher:
         )
 
     async def _run_scheduled(self, holder: str, key: str) -> None:
-        await pacing.turn()
         due, started = None, self._clock()
         watched = self._watched.get(key)
-        # The claim may have been checked or deleted while it waited for its turn.
         if watched is not None and watched.due <= started:
             watched.due = started
             due = await self._check_if_assigned(key, watched.record)

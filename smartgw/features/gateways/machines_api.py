@@ -6,7 +6,6 @@ from typing import Final
 
 from pydantic import Field
 
-from smartgw.base import slices
 from smartgw.base.permissions import Permission
 from smartgw.control.api.models import Id, Model
 from smartgw.control.api.operations import ApiRequest, Endpoints, Reply, ResponseSpec, endpoint
@@ -161,7 +160,7 @@ class MachinesApi(Endpoints, tag="gateways"):
         owned = [move.app_id for move in moving if move.owner == machine.cluster]
         if owned and body.placement == "pin":
             raise still_owns_apps(machine.cluster, owned, pinned=False)
-        await self._warn_about_local_apps(state, machine, call.intent)
+        self._warn_about_local_apps(state, machine, call.intent)
         is_own_machine = machine.id == self._context.settings.gateway
         diverting = False
         if owned and is_own_machine and not body.dry_run:
@@ -207,11 +206,11 @@ class MachinesApi(Endpoints, tag="gateways"):
             return replace(plan, advised=next(advised, None))
 
         if body.dry_run:
-            return Reply(await self._effects(store.state, takeover_in(store.state), names))
+            return Reply(self._effects(store.state, takeover_in(store.state), names))
         await store.sync()
         # Apps move only if the caller has named their new owner.
         takeover = replace(takeover_in(store.state), to=body.to)
-        effects = await self._effects(store.state, takeover, names)
+        effects = self._effects(store.state, takeover, names)
 
         def plan(state: ConfigState) -> StateChange:
             if takeover_in(state).after != takeover.after:
@@ -229,9 +228,7 @@ class MachinesApi(Endpoints, tag="gateways"):
             await self._audit(call, "machine.remove", effects.model_dump(exclude={"apps"}))
         return Reply(effects)
 
-    async def _warn_about_local_apps(
-        self, state: ConfigState, machine: Machine, intent: Intent
-    ) -> None:
+    def _warn_about_local_apps(self, state: ConfigState, machine: Machine, intent: Intent) -> None:
         """Warn about each app of `init --app` that no other host can serve.
 
         The machine's hosts are revoked only when its record is deleted, long after this call.
@@ -241,7 +238,7 @@ class MachinesApi(Endpoints, tag="gateways"):
         local_apps = {app_id for token in tokens for app_id in token.apps}
         local_hosts = {host_id for token in tokens for host_id, _ in token.hosts}
         served_here: set[str] = set()
-        async for host in slices.sliced(self._hosts.all()):
+        for host in self._hosts.all():
             if host.state is HostState.HEALTHY and host.host_id not in local_hosts:
                 served_here |= local_apps.intersection(host.apps)
 
@@ -291,12 +288,12 @@ class MachinesApi(Endpoints, tag="gateways"):
                     "requests. If it is compromised, cut it off from the network and add --force.",
                 )
 
-    async def _effects(
+    def _effects(
         self, state: ConfigState, takeover: TakeoverPlan, names: Set[str]
     ) -> MachineRemoval:
         statuses = self._context.extensions.statuses
         apps = []
-        async for app in slices.sliced(await apps_to_place(state, takeover)):
+        for app in apps_to_place(state, takeover):
             if takeover.involves(app):
                 next_owner = takeover.next_owner(app)
                 clusters = takeover.after if next_owner == ANY_CLUSTER else {next_owner}

@@ -48,12 +48,12 @@ def _pins(moving: Sequence[Move], state: ConfigState) -> StateChange:
     return change
 
 
-async def apps_to_place(state: ConfigState, plan: TakeoverPlan) -> list[App]:
+def apps_to_place(state: ConfigState, plan: TakeoverPlan) -> list[App]:
     """Return the apps whose records a removal changes, sorted by ID."""
     if plan.before == plan.after:
         return []
     apps = filter(plan.changes, state.all_of(App))
-    return await asyncio.to_thread(lambda: sorted(apps, key=lambda app: app.app_id))
+    return sorted(apps, key=lambda app: app.app_id)
 
 
 async def place_apps(store: StateStore, plan: TakeoverPlan, intent: Intent) -> None:
@@ -70,7 +70,7 @@ async def place_apps(store: StateStore, plan: TakeoverPlan, intent: Intent) -> N
     move = replace(intent, moves_apps=True)
     # The second pass is for the apps that were created during a long first pass.
     for _ in range(2):
-        apps = await apps_to_place(store.state, plan)
+        apps = apps_to_place(store.state, plan)
         for start in range(0, len(apps), _PINS_PER_CHANGE):
             await store.commit(partial(place, apps[start : start + _PINS_PER_CHANGE]), move)
 

@@ -5,7 +5,6 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
-from smartgw.base import slices
 from smartgw.control.api.operations import BoundOperation
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature, PathParameter, Tag
@@ -268,7 +267,7 @@ class HostsFeature(Feature):
         self._send_notices()
         if self._refusing and not self.tasks.running("write guards"):
             self.tasks.once(self._correct_guards(), name="write guards")
-        await slices.run(self.monitor.forget_apps(context.apps.expects_hosts))
+        self.monitor.forget_apps(context.apps.expects_hosts)
         faults = list(self.registrar.findings())
         faults += self.monitor.faults(
             may_stop=self._may_stop,
@@ -305,7 +304,7 @@ class HostsFeature(Feature):
                     reason: count for reason, count in self._rejection_counts().items() if count
                 },
             },
-            **await host_sections(self.known.all()),
+            **host_sections(self.known.all()),
         }
 
     def metrics(self) -> Iterable[Family]:

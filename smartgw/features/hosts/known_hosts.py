@@ -1,10 +1,8 @@
 """Combines the hosts discovered through NATS and the hosts connected by tunnels into one table."""
 
-import asyncio
 import math
 import time
 from collections.abc import (
-    AsyncIterator,
     Callable,
     Collection,
     Iterable,
@@ -29,8 +27,6 @@ from smartgw_hosts.resolver import CachingResolver
 from smartgw_hosts.shell import shell
 from smartgw_hosts.tunnel.inventory import split_host_id
 
-_BATCH_SIZE: Final = 128
-"""Changed hosts to pass to a follower before yielding to the event loop."""
 _REVOCATION_SECONDS: Final = 2.0
 """How long after an app's creation the hosts that lose their enrollment by it are revoked."""
 
@@ -115,16 +111,14 @@ class KnownHosts:
         self._followers.append(set())
         return self._followers[-1]
 
-    async def take_changed(self, changed: set[str]) -> AsyncIterator[tuple[str, HostRecord | None]]:
+    def take_changed(self, changed: set[str]) -> Iterator[tuple[str, HostRecord | None]]:
         """Yield the ID and the announced record of each changed host, or None if it is gone."""
         # Unsettled hosts can change without notice, so they stay in the set until they settle.
         changed.update(self.unsettled)
-        for number, host_id in enumerate(list(changed), 1):
+        for host_id in list(changed):
             if host_id not in self.unsettled:
                 changed.discard(host_id)
             yield host_id, self._record(host_id)
-            if number % _BATCH_SIZE == 0:
-                await asyncio.sleep(0)
 
     def _record(self, host_id: str) -> HostRecord | None:
         return self._dialed.record(host_id) or self._pool.record(host_id)

@@ -185,12 +185,11 @@ class HostMonitor:
             cause = _down_app(covered[:1], is_down)
             yield replace(self._unreachable_finding(covered), cause=cause, repeats_cause=True)
 
-    def forget_apps(self, expected: Callable[[str], bool]) -> Iterator[None]:
-        """Forget the expired hosts of apps that are not `expected` to return, step by step."""
+    def forget_apps(self, expected: Callable[[str], bool]) -> None:
+        """Forget the expired hosts of apps that are not `expected` to return."""
         for app_id, last in self._last_lost.copy().items():
             if last.host_id not in self._hosts and not expected(app_id):
-                self._last_lost.pop(app_id, None)
-            yield
+                del self._last_lost[app_id]
 
     def restart_advice(self, apps: Sequence[str]) -> tuple[str, str] | None:
         """Return a sentence about the hosts that these apps have lost, and the next step."""

@@ -33,6 +33,7 @@ from itertools import chain, islice, zip_longest
 from operator import attrgetter
 from typing import Final, NamedTuple
 
+from smartgw.base import slices
 from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.base.reserved_names import Reserved, default_label
 from smartgw.base.wording import summarize_names
@@ -570,7 +571,7 @@ class Registrar:
         affected = {
             host.host_id for host in hosts_of(reassigned, self._known.announcing(reassigned))
         }
-        for host_id in affected.union(self._unserved):
+        async for host_id in slices.sliced(affected.union(self._unserved)):
             host = self._hosts.get(host_id)
             if host is None:  # removed while this loop was suspended
                 continue
@@ -578,7 +579,6 @@ class Registrar:
                 self._evaluate(host, host.apps)
             else:
                 self._evaluate(host, list(self._unserved.get(host_id, ())))
-            await asyncio.sleep(0)  # let requests run between hosts
 
     # ---- writing ----
 

@@ -72,7 +72,7 @@ class SiblingRoutes:
         self._peer_url = url
         if cluster is not None and len(cluster.gateways) == 1:
             url = ""
-        await self._update_served()
+        self._update_served()
         generation = self._context.state.generation
         # The tenants of apps decide only which ones are omitted.
         if self._is_stale or url != self._url or (self._omitted and generation != self._generation):
@@ -89,14 +89,14 @@ class SiblingRoutes:
             )
             yield Finding(TUNNELS_MISSING, {"why": why}, severity=Severity.INFO)
 
-    async def _update_served(self) -> None:
+    def _update_served(self) -> None:
         """Update what each changed host serves, and note whether the summary is then stale."""
         # Opening or closing a host's last tunnel does not change its record at once.
         connected = self._tunneled.connected_ids()
         joined_or_left = connected ^ self._connected
         self._changed.update(self._tunneled.with_containers(joined_or_left))
         self._connected = connected
-        async for host_id, record in self._known.take_changed(self._changed):
+        for host_id, record in self._known.take_changed(self._changed):
             before = self._served.get(host_id)
             after = None if record is None else self._served_by(record)
             if after is None:

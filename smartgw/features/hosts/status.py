@@ -4,7 +4,6 @@ from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator, Sequence
 from typing import Any, Final
 
-from smartgw.base import slices
 from smartgw.base.wording import summarize_names
 from smartgw.control.health.problems import PYTHON_CHANGED
 from smartgw.features.hosts.problems import HOSTS_OUTDATED
@@ -16,26 +15,21 @@ from smartgw_hosts.protocol.messages import RejectionReason
 from smartgw_hosts.protocol.release import is_outdated
 
 MAX_APPS_IN_STATUS: Final = 1000
-HOST_BATCH_SIZE: Final = 256
-"""Number of hosts to process before yielding to the event loop."""
 
 
-async def host_sections(hosts: Sequence[HostRecord]) -> dict[str, Any]:
+def host_sections(hosts: Sequence[HostRecord]) -> dict[str, Any]:
     """Return the sections `hosts` and `apps`, which count hosts by state."""
     states: Counter[str] = Counter()
     apps: defaultdict[str, list[str]] = defaultdict(list)
     revoked = 0
-    async for host in slices.sliced(hosts):
+    for host in hosts:
         state = str(host.state)
         states[state] += 1
         revoked += (host.state, host.reason) == (HostState.UNHEALTHY, RejectionReason.NOT_ENROLLED)
         for app_id in host.apps:
             apps[app_id].append(state)
-    listed_apps = (await slices.sort(apps, key=str))[:MAX_APPS_IN_STATUS]
-    items = [
-        {"app_id": app_id, "hosts": dict(Counter(apps[app_id]))}
-        async for app_id in slices.sliced(listed_apps)
-    ]
+    listed_apps = (sorted(apps))[:MAX_APPS_IN_STATUS]
+    items = [{"app_id": app_id, "hosts": dict(Counter(apps[app_id]))} for app_id in listed_apps]
     return {
         "hosts": {"total": len(hosts), "by_state": dict(states), "revoked": revoked},
         "apps": {"total": len(apps), "items": items},

@@ -5,7 +5,6 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 
-from smartgw.base import slices
 from smartgw.base.wording import summarize_names
 from smartgw.control.context import Context
 from smartgw.control.health.heartbeat import MAX_AVOIDED, MAX_NAME_LENGTH, ReportedAvoidance
@@ -129,7 +128,7 @@ class AvoidedHosts:
         await self._read_own()
         merged: dict[tuple[str, str, str], AvoidedHost] = {}
         confirmed: set[AvoidedHost] = set()
-        async for cluster, item, is_remote in slices.sliced(self._reports()):
+        for cluster, item, is_remote in self._reports():
             key = cluster, item.host, item.app_id
             if key not in merged or (item.lasting and not merged[key].lasting):
                 merged[key] = AvoidedHost(
@@ -154,10 +153,11 @@ class AvoidedHosts:
         context = self._context
         answers = await context.data_plane.call_all(topics.AVOIDED_HOSTS, None)
         now = time.monotonic()
-        async for item in slices.sliced(item for answer in answers for item in answer or ()):
-            self._history.add(item, now)
+        for answer in answers:
+            for item in answer or ():
+                self._history.add(item, now)
         current = self._history.report(self._is_in_use, now)
-        self._own = [item async for item in slices.sliced(current)]
+        self._own = list(current)
         reported = fit_in_report(self._own, context.apps.tenant_of)
         if reported != self._reported:
             self._reported = reported

@@ -13,9 +13,9 @@ from functools import partial
 from itertools import filterfalse
 from typing import Final
 
-from smartgw.base.backlog import Backlog
 from smartgw.base.hostnames import is_wildcard
 from smartgw.base.reserved_names import Reserved
+from smartgw.base.slices import Backlog
 from smartgw.control.context import Context
 from smartgw.control.live_status import LiveState, Status, Transition
 from smartgw.features.apps.domain_keys import DOMAINS

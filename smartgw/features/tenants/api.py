@@ -131,7 +131,7 @@ class SecretsApi(Endpoints, tag="tenants"):
 
         Returns names only. Secret values can never be read through the API.
         """
-        return await self._records.page(call, "secrets")
+        return self._records.page(call, "secrets")
 
     @endpoint(
         "PUT",
@@ -263,7 +263,7 @@ class TenantsApi(Endpoints, tag="tenants"):
 
         Only tenants that have a record are listed. All others have the default quotas.
         """
-        return await self._records.page(call, "tenants")
+        return self._records.page(call, "tenants")
 
     @endpoint("GET", _TENANT_PATH, TenantResource, versioned=True, scope=OperationScope.TENANTS)
     async def read_tenant(self, call: ApiRequest) -> Reply:

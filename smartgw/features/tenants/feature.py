@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterable, Sequence
 from itertools import islice
 from typing import Final
 
-from smartgw.base import pacing, slices
+from smartgw.base import slices, startup
 from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.control.api.operations import BoundOperation
 from smartgw.control.context import Context
@@ -149,7 +149,7 @@ class TenantsFeature(Feature):
 
     async def _count(self) -> None:
         """Bring the ledger up to date in slices, including the changes that arrive meanwhile."""
-        await pacing.after_start()
+        await startup.after_start()
         counted = None
         while (store := self.context.store) is not None and store.state is not counted:
             counted = store.state

@@ -71,7 +71,7 @@ class NamesApi(Endpoints, tag="tenants"):
         state, permissions = loaded_store(self._context).state, call.service.permissions
         text, is_app = query.prefix, query.kind == "app"
         search = self._apps_near if is_app else self._tenants_near
-        nearby = sorted(await search(state, permissions, text), key=_order)
+        nearby = sorted(search(state, permissions, text), key=_order)
         names = [name for name in nearby if name.casefold().startswith(text.casefold())]
         spellings = [name for name in names if name.casefold() == text.casefold()]
         match = similar = None
@@ -83,20 +83,18 @@ class NamesApi(Endpoints, tag="tenants"):
             similar = nearest(text, nearby, cutoff=0.75)
         return Reply(NameSuggestions(names=names[:_MAX_NAMES], match=match, similar=similar))
 
-    async def _apps_near(
-        self, state: ConfigState, permissions: Permissions, text: str
-    ) -> Iterable[str]:
+    def _apps_near(self, state: ConfigState, permissions: Permissions, text: str) -> Iterable[str]:
         if permissions.apps is not None:
             keys = sorted(map(app_key, permissions.apps), key=_app_order)
         elif permissions.tenants is not None:
             owned = (state.find_keys(APPS, BY_TENANT, name) for name in permissions.tenants)
             keys = sorted((key for group in owned for key in group), key=_app_order)
         else:
-            keys = await self._apps.of(state.records)
+            keys = self._apps.of(state.records)
         apps = (state.get(key, App) for key in _around(keys, text, _app_order))
         return [app.app_id for app in apps if app and permissions.can_access(app.effective_tenant)]
 
-    async def _tenants_near(
+    def _tenants_near(
         self, state: ConfigState, permissions: Permissions, text: str
     ) -> Iterable[str]:
         if permissions.tenants is not None:
@@ -108,7 +106,7 @@ class NamesApi(Endpoints, tag="tenants"):
         for (lookup, kind), table in state.lookups.tables.items():
             if lookup is BY_TENANT:
                 tenants = self._tenants_by_kind.setdefault(kind, SortedKeys(bool, _order))
-                names.update(_around(await tenants.of(table), text, _order))
+                names.update(_around(tenants.of(table), text, _order))
         return [name for name in names if not _is_gone(state, name)]
 
 

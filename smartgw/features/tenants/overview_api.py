@@ -4,7 +4,6 @@ from typing import Literal
 
 from pydantic import Field
 
-from smartgw.base import slices
 from smartgw.base.pasted import Search
 from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.control.api.models import Model, NextCursor, TableQuery
@@ -62,17 +61,15 @@ class TenantOverviewApi(Endpoints, tag="tenants"):
         def count_apps(tenant: str) -> int:
             return len(state.find_keys(APPS, BY_TENANT, tenant))
 
-        names = await _all_tenants(state) if call.tenants is None else [*call.tenants]
+        names = _all_tenants(state) if call.tenants is None else [*call.tenants]
         if query.match:
-            names = await slices.select(names, Search.of(query.match).matches)
-        names = await slices.sort(names, key=str)
-        if query.sort == "-tenant":
-            names.reverse()
-        elif query.sort != "tenant":
-            names = await slices.rank(names, count_apps, descending=query.sort == "-app_count")
+            names = list(filter(Search.of(query.match).matches, names))
+        names.sort(reverse=query.sort == "-tenant")
+        if query.sort.endswith("app_count"):
+            names.sort(key=count_apps, reverse=query.sort == "-app_count")
         end = query.offset + query.limit
         rows = []
-        async for name in slices.sliced(names[query.offset : end]):
+        for name in names[query.offset : end]:
             stored = state.stored(tenant_key(name))
             record = None if stored is None else self._records.json(state, stored)
             rows.append({"tenant": name, "app_count": count_apps(name), "record": record})
@@ -80,9 +77,9 @@ class TenantOverviewApi(Endpoints, tag="tenants"):
         return Reply({"tenants": rows, "found": len(names), "next_cursor": cursor})
 
 
-async def _all_tenants(state: ConfigState) -> list[str]:
+def _all_tenants(state: ConfigState) -> list[str]:
     """Return the tenants that have a record, and those but the platform's that own an app."""
     owners = state.lookups.names(BY_TENANT, APPS)
-    names = {*await slices.select(owners, lambda name: name != DEFAULT_TENANT)}
-    names.update(await slices.select(state.lookups.names(BY_TENANT, TENANTS), bool))
-    return [*names]
+    return [
+        *{*owners} - {DEFAULT_TENANT} | {*filter(None, state.lookups.names(BY_TENANT, TENANTS))}
+    ]

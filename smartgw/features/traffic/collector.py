@@ -8,7 +8,6 @@ from itertools import chain
 from operator import attrgetter, itemgetter
 from typing import Any, Final, NamedTuple
 
-from smartgw.base import slices
 from smartgw.control.context import Context
 from smartgw.features.apps.records import APPS, App, app_of_key
 from smartgw.features.hosts.api.hosts import HostRow
@@ -55,7 +54,6 @@ class Collector:
         self._catalog: TrafficCatalog | None = None
         self._lost_hosts = LostHosts()
         self._index_lock = asyncio.Lock()
-        self._catalog_lock = asyncio.Lock()
         self._idle_timer: asyncio.TimerHandle | None = None
 
     async def responding(self) -> Mapping[str, messages.HostPage]:
@@ -77,7 +75,7 @@ class Collector:
             if page is None or not (found := await self._host_list(gateway, page.hosts_version)):
                 return HostIndex(), ()
             self._host_lists[gateway] = found
-            return await _build_host_index([found.hosts]), (gateway,)
+            return _build_host_index([found.hosts]), (gateway,)
         lists = await self._results.get("hosts", self._all_host_lists, always=True)
         async with self._index_lock:
             # Read a short local list again, so that callers see the effect of their own writes.
@@ -85,14 +83,14 @@ class Collector:
             if (own := lists.get(name)) and len(own.hosts) <= _HOSTS_PER_PAGE:
                 lists = {**lists, name: await self._host_list(name, own.version) or own}
             listed = {name: item.hosts for name, item in lists.items()}
-            lost = await self._lost_hosts.update(listed, self._clusters(), self._context.state)
+            lost = self._lost_hosts.update(listed, self._clusters(), self._context.state)
             rows = [*listed.values(), *lost]
             if rows != self._indexed:
-                self._hosts = await _build_host_index(rows)
+                self._hosts = _build_host_index(rows)
             self._indexed = rows
             return self._hosts, lists.keys()
 
-    async def catalog(self, hosts: HostIndex, tenants: Collection[str] | None) -> TrafficCatalog:
+    def catalog(self, hosts: HostIndex, tenants: Collection[str] | None) -> TrafficCatalog:
         """Return the apps of some tenants, or all apps for None.
 
         The catalog is for the current shared state, so that callers see their own writes.
@@ -100,15 +98,12 @@ class Collector:
         if tenants is not None:
             state = self._context.state
             apps = (app for tenant in tenants for app in state.find(App, BY_TENANT, tenant))
-            ordered = await slices.sort(map(_entry_of, apps), key=attrgetter("app_id"))
+            ordered = sorted(map(_entry_of, apps), key=attrgetter("app_id"))
             return TrafficCatalog(state, hosts, ordered)
-        async with self._catalog_lock:
-            state = self._context.state
-            catalog = self._catalog
-            if catalog is None or catalog.state is not state or catalog.hosts is not hosts:
-                catalog = await _build_catalog(state, hosts, catalog)
-                self._catalog = catalog
-            return catalog
+        state, catalog = self._context.state, self._catalog
+        if catalog is None or catalog.state is not state or catalog.hosts is not hosts:
+            catalog = self._catalog = _build_catalog(state, hosts, catalog)
+        return catalog
 
     def coverage(
         self, answered: Collection[str], tenants: Collection[str] | None, *, past: bool = False
@@ -188,33 +183,33 @@ class Collector:
         return known
 
 
-async def _build_host_index(lists: Iterable[Sequence[HostRow]]) -> HostIndex:
+def _build_host_index(lists: Iterable[Sequence[HostRow]]) -> HostIndex:
     index = HostIndex()
-    await slices.run(index.fill(chain.from_iterable(lists)))
-    index.order = await slices.sort(index.hosts, key=itemgetter(1, 0))
+    index.fill(chain.from_iterable(lists))
+    index.order = sorted(index.hosts, key=itemgetter(1, 0))
     return index
 
 
-async def _build_catalog(
+def _build_catalog(
     state: ConfigState, hosts: HostIndex, previous: TrafficCatalog | None
 ) -> TrafficCatalog:
     """Return the catalog, and read only the apps that have changed since the `previous` one."""
     before = ConfigState() if previous is None else previous.state
     keys = state.records.changed_keys(before.records)
-    changed = await slices.select(keys, lambda key: kind_of(key) == APPS)
+    changed = [key for key in keys if kind_of(key) == APPS]
     if previous is not None and previous.hosts is hosts and not changed:
         return TrafficCatalog(state=state, hosts=hosts, ordered=previous.ordered)
     entries = () if previous is None else previous.ordered
     by_id = {entry.app_id: entry for entry in entries if entry.tenant is not None}
-    async for key in slices.sliced(changed):
+    for key in changed:
         if (app := state.get(key, App)) is not None:
             by_id[app.app_id] = _entry_of(app)
         else:
             by_id.pop(app_of_key(key) or "", None)
-    async for app_id in slices.sliced(hosts.by_app):
+    for app_id in hosts.by_app:
         if app_id not in by_id:
             by_id[app_id] = AppEntry(app_id, tenant=None, text=app_id)
-    ordered = await slices.sort(by_id.values(), key=attrgetter("app_id"))
+    ordered = sorted(by_id.values(), key=attrgetter("app_id"))
     return TrafficCatalog(state=state, hosts=hosts, ordered=ordered)
 
 

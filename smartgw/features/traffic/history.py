@@ -154,15 +154,14 @@ class History:
         series = self._series.get(key)
         return self.evicted_at if series is None else series.complete_since
 
-    def forget(self, is_gone: Callable[[SeriesKey], bool]) -> Iterator[None]:
-        """Drop some series. Yields between series."""
+    def forget(self, is_gone: Callable[[SeriesKey], bool]) -> None:
+        """Drop some series."""
         for key in list(self._series):
             if is_gone(key):
                 self.size -= self._series.pop(key).size
-            yield
 
-    def trim(self, now: float) -> Iterator[None]:
-        """Drop expired steps, and evict series if the history is full. Yields between series."""
+    def trim(self, now: float) -> None:
+        """Drop expired steps, and evict series if the history is full."""
         retained = [_retained_steps(tier, now) for tier in self._tiers]
         for key in list(self._series):
             series = self._series[key]
@@ -174,11 +173,10 @@ class History:
                 self.size += series.size
             else:
                 del self._series[key]
-            yield
         if self.is_full:
-            yield from self._evict(now)
+            self._evict(now)
 
-    def _evict(self, now: float) -> Iterator[None]:
+    def _evict(self, now: float) -> None:
         """Evict the quietest apps of the tenants that use the most memory."""
         sizes: Counter[str] = Counter()
         candidates: defaultdict[str, list[tuple[bool, float, str]]] = defaultdict(list)
@@ -187,7 +185,6 @@ class History:
                 sizes[tenant] += series.size
                 # A tenant's total is evicted only after all of its apps.
                 heappush(candidates[tenant], (not app_id, series.weight, app_id))
-            yield
         largest = [(-size, tenant) for tenant, size in sizes.items()]
         heapify(largest)
         self.evicted_at = now
@@ -198,7 +195,6 @@ class History:
             self.size -= freed
             if candidates[tenant]:
                 heappush(largest, (negative_size + freed, tenant))
-            yield
 
     def dump(self) -> Iterator[dict[str, Any]]:
         """Yield each series as a JSON object."""

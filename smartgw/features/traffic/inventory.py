@@ -1,7 +1,7 @@
 """Indexes the hosts and apps of the whole installation, so that listing them is cheap."""
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
@@ -70,8 +70,8 @@ class HostIndex:
     keys_by_app: dict[str, list[HostKey]] = field(default_factory=dict)
     by_cluster: dict[str, HostCount] = field(default_factory=dict)
 
-    def fill(self, rows: Iterable[HostRow]) -> Iterator[None]:
-        """Add the hosts that each gateway knows, yielding between hosts. `order` is not set.
+    def fill(self, rows: Iterable[HostRow]) -> None:
+        """Add the hosts that each gateway knows. `order` is not set.
 
         A tunnel host may be connected to only some gateways of its cluster, so its best state wins.
         """
@@ -79,7 +79,6 @@ class HostIndex:
             key = host.cluster, host.host_id
             if key not in self.hosts or state_rank(host) > state_rank(self.hosts[key]):
                 self.hosts[key] = host
-            yield
         by_app: defaultdict[str, HostCount] = defaultdict(HostCount)
         by_cluster: defaultdict[str, HostCount] = defaultdict(HostCount)
         for key, host in self.hosts.items():
@@ -88,7 +87,6 @@ class HostIndex:
                 self.keys_by_app.setdefault(app_id, []).append(key)
             for app_id in host.apps if host.is_authenticated else ():
                 by_app[app_id].add(host)
-            yield
         self.by_app = dict(by_app)
         self.by_cluster = dict(by_cluster)
 

@@ -3,7 +3,6 @@
 import time
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
-from smartgw.base import slices
 from smartgw.features.apps.queries import get_app
 from smartgw.features.hosts.api.hosts import UNKNOWN, HostRow
 from smartgw.features.hosts.records import ENROLLMENTS, TOKENS
@@ -21,7 +20,7 @@ class LostHosts:
         self._last_listed: dict[str, list[Sequence[HostRow]]] = {}
         self._lost: dict[str, Sequence[HostRow]] = {}
 
-    async def update(
+    def update(
         self, lists: Mapping[str, Sequence[HostRow]], clusters: Collection[str], state: ConfigState
     ) -> list[Sequence[HostRow]]:
         """Return the hosts of each of the `clusters` that has no gateway in `lists`."""
@@ -33,18 +32,18 @@ class LostHosts:
             if cluster in self._lost:
                 lost[cluster] = self._lost[cluster]
             else:
-                lost[cluster] = await self._hosts_of(cluster, state)
+                lost[cluster] = self._hosts_of(cluster, state)
         self._last_listed = listed
         self._lost = lost
         return list(lost.values())
 
-    async def _hosts_of(self, cluster: str, state: ConfigState) -> list[HostRow]:
+    def _hosts_of(self, cluster: str, state: ConfigState) -> list[HostRow]:
         now = time.time()
         if cluster in self._last_listed:
             rows = (host for hosts in self._last_listed[cluster] for host in hosts)
             return [
                 host._replace(state=UNKNOWN, reason=_REASON, detail="", since=now)
-                async for host in slices.sliced(rows)
+                for host in rows
                 if not host.has_ended
             ]
         return [
@@ -59,7 +58,7 @@ class LostHosts:
                 verified=True,
                 apps=tuple(app for app in enrollment.apps if get_app(state, app) is not None),
             )
-            async for enrollment in slices.sliced(_enrollments(state))
+            for enrollment in _enrollments(state)
             if enrollment.cluster == cluster and (enrollment.expires or now) >= now
         ]
 

@@ -132,7 +132,6 @@ class Peers:
         for name, body in bodies.items():
             with contextlib.suppress(ValidationError):
                 answers[name] = kind.answer.model_validate(body)
-            await asyncio.sleep(0)
         return answers
 
     async def query_one[Q: Model, A: TrafficAnswer](

@@ -1,8 +1,4 @@
-"""Turns one gateway's traffic counts into the last minute and the history. Times are Unix seconds.
-
-Methods that return an iterator do their work in small parts, between which the caller may yield to
-the event loop.
-"""
+"""Turns one gateway's traffic counts into the last minute and the history, in Unix time."""
 
 import json
 import sys
@@ -121,20 +117,19 @@ class Minute:
         if not rows:
             del self._tables[row.table][row.key]
 
-    def forget(self, is_gone: Callable[[SeriesKey], bool]) -> Iterator[None]:
+    def forget(self, is_gone: Callable[[SeriesKey], bool]) -> None:
         """Drop some series."""
-        for table in list(self._tables.values()):
+        for table in self._tables.values():
             for key in list(table):
                 if is_gone(key):
                     del table[key]
-                yield
 
     def series(self, table: TallyTable) -> list[SeriesKey]:
         """Return the series that have rows in a table."""
         return list(self._tables[table])
 
     def rows(self, table: TallyTable, key: SeriesKey) -> Mapping[str, Tally]:
-        """Return the rows of a series by name. Copy them before yielding to the event loop."""
+        """Return the rows of a series by name."""
         return self._tables[table].get(key, {})
 
     def counts(self, table: TallyTable, key: SeriesKey) -> Counter[str]:
@@ -175,23 +170,22 @@ class Recorder:
 
     # ---- recording ----
 
-    def add(self, counts: TrafficCounts, now: float) -> Iterator[None]:
+    def add(self, counts: TrafficCounts, now: float) -> None:
         """Add counts to the current step, complete earlier steps, and drop what has expired."""
         for number in sorted(self._steps.keys() - {_step_at(now)}):
-            yield from self._record_step(number)
+            self._record_step(number)
             if number not in _minute_at(now):
-                yield from self._expire_step(number)
+                self._expire_step(number)
         for row, tally in self._rows_of(counts):
             self._count(_step_at(now), row, tally)
-            yield
         histories = (self.history, self.parts, self._baselines)
         is_full = any(history.is_full for history in histories)
         if is_full or abs(now - self._trimmed_at) >= _TRIM_SECONDS:
             self._trimmed_at = now
             for history in histories:
-                yield from history.trim(now)
+                history.trim(now)
 
-    def forget(self, apps: Set[str], tenants: Set[str]) -> Iterator[None]:
+    def forget(self, apps: Set[str], tenants: Set[str]) -> None:
         """Drop the series of deleted apps and tenants. The totals above them stay as they are."""
 
         def is_gone(key: SeriesKey) -> bool:
@@ -199,12 +193,11 @@ class Recorder:
             return bool(tenant) and (tenant in tenants or name.partition("\n")[0] in apps)
 
         for series in (self.minute, self._expired, self.history, self.parts, self._baselines):
-            yield from series.forget(is_gone)
-        for step in list(self._steps.values()):
+            series.forget(is_gone)
+        for step in self._steps.values():
             for row in list(step.rows):
                 if is_gone(row.key):
                     del step.rows[row]
-                yield
 
     def _rows_of(self, counts: TrafficCounts) -> Iterator[tuple[TallyKey, Tally]]:
         def key_of(app_id: str) -> SeriesKey:
@@ -252,7 +245,7 @@ class Recorder:
         if self._steps[number].add(row, tally):
             self.minute.add(row, tally)
 
-    def _record_step(self, number: int) -> Iterator[None]:
+    def _record_step(self, number: int) -> None:
         step = self._steps[number]
         if step.is_recorded:
             return
@@ -262,10 +255,9 @@ class Recorder:
                 step.recorded.add(row.key)
             for key in _part_keys(row):
                 self.parts.add(key, number * STEP_SECONDS, tally)
-            yield
         step.is_recorded = True
 
-    def _expire_step(self, number: int) -> Iterator[None]:
+    def _expire_step(self, number: int) -> None:
         """Move a step out of the last minute and into the baselines."""
         self._expired = Minute()
         self._expired_step = number
@@ -277,7 +269,6 @@ class Recorder:
             elif row.table is TallyTable.DEPLOYMENTS:
                 key = part_key(row.key, (row.table, row.name))
                 self._baselines.add(key, number * STEP_SECONDS, tally)
-            yield
 
     # ---- reading ----
 
@@ -333,7 +324,7 @@ class Recorder:
                     )
 
     def restore(self, lines: Sequence[bytes]) -> Iterator[None]:
-        """Load the output of `dump` into an empty recorder.
+        """Load the output of `dump` into an empty recorder, one line in each step.
 
         Raises:
             ValueError, LookupError, TypeError: The lines are malformed, or not this gateway's.

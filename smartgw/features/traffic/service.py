@@ -67,7 +67,7 @@ class TrafficRecording:
             await self._tasks.stop()
             if was_running and self._is_loaded and self._path is not None:
                 await self._context.monitor.flush()
-                await self._record()
+                self._record()
                 await self._forget_deleted()
                 await self._save(with_minute=True)
                 await self._file.close(seconds=None)  # the next process is waiting for the file
@@ -90,23 +90,23 @@ class TrafficRecording:
             self._is_loaded = True
             if self._path is not None:
                 await self._load(self._path)
-        await self._record()
+        self._record()
         await self._forget_deleted()
         interval = max(SAVE_SECONDS, self.recorder.history.size / _SAVED_BYTES_PER_SECOND)
         if self._path is not None and time.monotonic() >= self._saved_at + interval:
             await self._save(with_minute=False)
 
-    async def _record(self) -> None:
+    def _record(self) -> None:
         while self._pending:
             counts, now = self._pending.popleft()
-            await slices.run(self.recorder.add(counts, now))
+            self.recorder.add(counts, now)
             self._on_recorded(counts)
 
     async def _forget_deleted(self) -> None:
         deleted = await self._deletions.take(since=self._file_time)
         if deleted.apps or deleted.tenants:
-            await self._record()
-            await slices.run(self.recorder.forget(deleted.apps, deleted.tenants))
+            self._record()
+            self.recorder.forget(deleted.apps, deleted.tenants)
 
     def _tenant_of(self, app_id: str) -> str:
         return self._context.apps.tenant_of(app_id) or DEFAULT_TENANT

@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import json
 import logging
 import re
 from collections.abc import AsyncIterator, Collection, Sequence
@@ -13,12 +12,14 @@ from typing import Annotated, Any, Final, Literal
 from aiohttp import web
 from pydantic import AfterValidator, Field, create_model
 
+from smartgw.base import slices
 from smartgw.base.hostnames import canonical_pattern
 from smartgw.control.api.models import Model, checked_by
 from smartgw.control.api.operations import (
     ApiRequest,
     Endpoints,
     OperationScope,
+    Reply,
     ResponseSpec,
     endpoint,
 )
@@ -232,7 +233,7 @@ class UsageApi(Endpoints, tag="apps"):
         query=UsageOf,
         scope=OperationScope.TENANTS,
     )
-    async def usage(self, call: ApiRequest) -> web.Response:
+    async def usage(self, call: ApiRequest) -> Reply | web.Response:
         """Get usage by day, tenant, app, hostname, caller and model."""
         call.require_permission()
         query: Any = call.query
@@ -249,7 +250,9 @@ class UsageApi(Endpoints, tag="apps"):
         days = [first + timedelta(offset) for offset in range((last - first).days + 1)]
         if query.format == "json":
             report = await self._report(call, days)
-            return await _json_response(report, self._rows(call, report))
+            rows = [json_row(row) async for row in self._rows(call, report)]
+            is_complete = report.cut_after is None
+            return Reply({"usage": rows, "total": json_row(report.total), "complete": is_complete})
         # An error in the first page can still get a response of its own.
         lines = self._csv_lines(call, days, await self._csv_page(call, days, after=()))
         parts = ["usage", *(getattr(query, name) for name in DIMENSIONS if name != "day")]
@@ -298,8 +301,8 @@ class UsageApi(Endpoints, tag="apps"):
         state = self._context.state
         callers = CallerDetails(state, self._spending, call.can_access, call.query.app)
         has_callers = "caller" in report.labels
-        async for row in report.rows():
-            yield row | await callers.cells(row) if has_callers else row
+        async for row in slices.sliced(report.rows()):
+            yield row | callers.cells(row) if has_callers else row
 
     async def _former_tenants(self, call: ApiRequest) -> FormerTenants:
         try:
@@ -341,7 +344,7 @@ class UsageApi(Endpoints, tag="apps"):
                 await asyncio.gather(*(read(day, partial(add, day)) for day in days))
             except UsageUnavailable as error:
                 raise _try_again(error) from None
-            await report.trim()
+            report.trim()
 
 
 def _stored_names(call: ApiRequest) -> Collection[str] | None:
@@ -356,16 +359,6 @@ def _try_again(error: Exception) -> ApiError:
 def _batches(days: Sequence[date]) -> list[Sequence[date]]:
     """Split a period into a few days at a time, which limits the memory that reading them takes."""
     return [days[start : start + _DAYS_PER_BATCH] for start in range(0, len(days), _DAYS_PER_BATCH)]
-
-
-async def _json_response(report: UsageReport, rows: AsyncIterator[dict[str, Cell]]) -> web.Response:
-    """Encode a `UsagePage` row by row, because doing it at once would hold up requests."""
-    encode = json.JSONEncoder(separators=(",", ":")).encode
-    usage = ",".join([encode(json_row(row)) async for row in rows])
-    total = encode(json_row(report.total))
-    complete = encode(report.cut_after is None)
-    text = f'{{"usage":[{usage}],"total":{total},"complete":{complete}}}\n'
-    return web.Response(body=text.encode(), content_type="application/json")
 
 
 async def _chunks(request: web.Request, lines: AsyncIterator[str]) -> AsyncIterator[bytes]:

@@ -1,5 +1,6 @@
 """Reports remaining budgets through the API and to webhooks."""
 
+import heapq
 import time
 from collections.abc import AsyncIterator, Collection, Set
 from functools import partial
@@ -7,9 +8,7 @@ from typing import Any
 
 from pydantic import Field
 
-from smartgw.base import slices
 from smartgw.base.permissions import DEFAULT_TENANT
-from smartgw.base.slices import top_rows
 from smartgw.control.api.models import MAX_PAGE, Model, Time
 from smartgw.control.api.operations import ApiRequest, Endpoints, OperationScope, Reply, endpoint
 from smartgw.control.api.responses import rfc3339, unavailable
@@ -85,19 +84,15 @@ class BalancesApi(Endpoints, tag="apps"):
         state = self._context.state
         day = _today()
         balances: list[Balance] = []
-        async for spender in slices.sliced(await self._spenders(query, call.tenants)):
+        for spender in self._spenders(query, call.tenants):
             if call.can_access(spender.tenant) and query.tenant in ("", spender.tenant):
                 spent = self._spending.totals.get(spender) or Spent(day, 0, 0)
                 balances += balances_of(state, spender, spent, day)
-        top, count, _ = await top_rows(
-            balances, lambda row: row.used / row.limit, query.limit, bool, largest=True
-        )
-        rows = [_balance_json(state, balance) async for balance in slices.sliced(top)]
-        return Reply({"budgets": rows, "complete": count <= query.limit})
+        top = heapq.nlargest(query.limit, balances, key=lambda row: row.used / row.limit)
+        rows = [_balance_json(state, balance) for balance in top]
+        return Reply({"budgets": rows, "complete": len(balances) <= query.limit})
 
-    async def _spenders(
-        self, query: BalancesQuery, tenants: Collection[str] | None
-    ) -> list[Spender]:
+    def _spenders(self, query: BalancesQuery, tenants: Collection[str] | None) -> list[Spender]:
         """Return the callers that match the query's app and caller, and their groups."""
         state = self._context.state
         callers: list[Spender] = []
@@ -107,7 +102,7 @@ class BalancesApi(Endpoints, tag="apps"):
             spenders = list(self._spending.totals)
         else:
             spenders = [each for name in named for each in self._spending.spenders_of(name)]
-        async for spender in slices.sliced(spenders):
+        for spender in spenders:
             is_match = query.app in ("", spender.app_id) and query.caller in ("", spender.caller)
             if is_match and not spender.group:
                 callers.append(spender)
@@ -145,7 +140,7 @@ class BudgetEvents:
     async def _observe(self, audiences: Set[str | None]) -> AsyncIterator[Observation]:
         state = self._context.state
         day = _today()
-        async for spender, spent in slices.sliced(dict(self._spending.totals).items()):
+        for spender, spent in dict(self._spending.totals).items():
             if audiences.isdisjoint(audience_of(state, spender)):
                 continue
             for balance in balances_of(state, spender, spent, day):

@@ -4,7 +4,6 @@ import time
 from collections.abc import Callable, Mapping
 from typing import Final
 
-from smartgw.base import slices
 from smartgw.features.credentials.keys.records import api_key_record_key
 from smartgw.features.usage.balances import DAY_SECONDS, balances_of
 from smartgw.features.usage.data.spending import Spender, Spent
@@ -38,7 +37,7 @@ class CallerDetails:
         self._day = int(time.time()) // DAY_SECONDS
         self._apps_by_tenant: dict[str, dict[str, list[str]]] = {}
 
-    async def cells(self, row: Mapping[str, Cell]) -> dict[str, Cell]:
+    def cells(self, row: Mapping[str, Cell]) -> dict[str, Cell]:
         """Return the `CALLER_COLUMNS` of a row."""
         caller = str(row["caller"])
         if caller.startswith("("):  # a placeholder for many callers
@@ -51,7 +50,7 @@ class CallerDetails:
         if key is not None and key.tenant != tenant:
             key = None
         app_id = str(row.get("app_id", self._app_id))
-        app_ids = [app_id] if app_id else await self._apps_of(tenant, caller)
+        app_ids = [app_id] if app_id else self._apps_of(tenant, caller)
         spenders = [Spender(tenant, app_id, caller) for app_id in app_ids]
         if key is not None and key.budget_group:
             spenders.append(Spender(tenant, group=key.budget_group))
@@ -68,10 +67,10 @@ class CallerDetails:
             remaining += [balance.remaining for balance in balances]
         return min(remaining, default=None)
 
-    async def _apps_of(self, tenant: str, caller: str) -> list[str]:
+    def _apps_of(self, tenant: str, caller: str) -> list[str]:
         """Return the apps at which a caller has spent something this month."""
         if tenant not in self._apps_by_tenant:
             apps = self._apps_by_tenant[tenant] = {}
-            async for spender in slices.sliced(self._spending.spenders_of(tenant)):
+            for spender in self._spending.spenders_of(tenant):
                 apps.setdefault(spender.caller, []).append(spender.app_id)
         return self._apps_by_tenant[tenant].get(caller, [])

@@ -1,11 +1,10 @@
 """Groups stored usage into reports, and formats them as JSON and CSV."""
 
 import re
-from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from decimal import Decimal
 from typing import Final
 
-from smartgw.base import slices
 from smartgw.features.usage.formats import UsageTable
 from smartgw.routing.model_catalog import COST_SCALE
 from smartgw.telemetry.usage_row import NUMBERS
@@ -20,7 +19,6 @@ DIMENSIONS: Final = {
 }
 """Maps each `group_by` dimension to its column name."""
 _DEFAULT_DIMENSIONS: Final = ("day", "tenant", "app", "caller", "model")
-_ROWS_PER_SLICE: Final = 64
 _FORMULA: Final = re.compile(r"""(?:^|(?<=[;,]))(?=[\s"]*[-=+@\uff0b\uff0d\uff1d\uff20])""")
 """The start of a formula. Spreadsheets in many locales also start a new cell at a semicolon."""
 
@@ -96,30 +94,27 @@ class UsageReport:
                 for position, number in zip(positions, table.numbers(name), strict=True):
                     sums[position] += number
 
-    async def trim(self) -> None:
+    def trim(self) -> None:
         """Drop the groups beyond `max_rows`. Call this regularly, and after the last `add`."""
         positions = self._positions
         if len(positions) <= self._max_rows:
             return
-        kept = (await slices.sort(positions, key=tuple))[: self._max_rows]
-        before = [positions[group] async for group in slices.sliced(kept)]
-        async for name, sums in slices.sliced(self._sums.items()):
+        kept = (sorted(positions))[: self._max_rows]
+        before = [positions[group] for group in kept]
+        for name, sums in self._sums.items():
             kept_sums = list(map(sums.__getitem__, before))
             self._sums[name] = [sum(sums) - sum(kept_sums), *kept_sums]
         positions.clear()
-        async for position, group in slices.sliced(enumerate(kept, 1)):
+        for position, group in enumerate(kept, 1):
             positions[group] = position
         positions.used = len(kept)
         positions.last = kept[-1]
 
-    async def rows(self) -> AsyncIterator[dict[str, Cell]]:
+    def rows(self) -> Iterator[dict[str, Cell]]:
         """Yield the groups in sorted order."""
-        groups = await slices.sort(self._positions, key=tuple)
-        async for start in slices.sliced(range(0, len(groups), _ROWS_PER_SLICE)):
-            for group in groups[start : start + _ROWS_PER_SLICE]:
-                position = self._positions[group]
-                labels: dict[str, Cell] = dict(zip(self.labels, group, strict=True))
-                yield labels | _amounts([sums[position] for sums in self._sums.values()])
+        for group, position in sorted(self._positions.items()):
+            labels: dict[str, Cell] = dict(zip(self.labels, group, strict=True))
+            yield labels | _amounts([sums[position] for sums in self._sums.values()])
 
 
 def _amounts(numbers: Iterable[int]) -> dict[str, Cell]:

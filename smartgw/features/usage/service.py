@@ -18,7 +18,6 @@ import itertools
 import logging
 import random
 import time
-from collections import deque
 from collections.abc import (
     AsyncIterator,
     Callable,
@@ -59,11 +58,9 @@ WRITE_INTERVAL: Final = 10.0
 _IDLE_CHECK_INTERVALS: Final = 6
 """Without usage to write, the bucket's identity is checked only once in this many intervals,
 because NATS copies that request to every server."""
-_ROWS_PER_SLICE: Final = 64
 _READS_PER_BATCH: Final = 64
 _WRITES_PER_BATCH: Final = 16
 _WRITER: Final = "usage writer"
-_SUMMING: Final = "usage summing"
 _TABLES: Final = "tables"
 _INDEX: Final = "names"
 _COPY: Final = "copy-"
@@ -114,7 +111,6 @@ class UsageLedger:
         self._stored_key = stored_key
         self.uploader = uploader
         self._book = UsageBook(is_remote=uploader is not None)
-        self._unsummed: deque[tuple[date, MeteredUsage]] = deque()
         self._tasks = Tasks()
         self._bus = bus
         self._bucket = BucketKind.USAGE.bucket(settings.state.bucket)
@@ -156,21 +152,10 @@ class UsageLedger:
             await self._bus.wait_connected()
 
     def add(self, usage: Iterable[MeteredUsage]) -> None:
-        """Add to today's usage. A large batch is summed in the background."""
+        """Add to today's usage."""
         day = today()
-        self._unsummed.extend((day, row) for row in usage)
-        if self._unsummed and not self._tasks.running(_SUMMING):
-            self._tasks.once(self._sum(), name=_SUMMING)
-
-    async def _sum(self) -> None:
-        await slices.run(self._sum_rows())
-
-    def _sum_rows(self) -> Iterator[None]:
-        while self._unsummed:
-            for _ in range(min(len(self._unsummed), _ROWS_PER_SLICE)):
-                day, (key, sums) = self._unsummed.popleft()
-                self._book.add(day.isoformat(), self._stored_key(key, day), sums)
-            yield
+        for key, sums in usage:
+            self._book.add(day.isoformat(), self._stored_key(key, day), sums)
 
     def faults(self) -> Iterator[Finding]:
         """Yield a finding if the bucket is nearly full, or was lost and has not been restored."""
@@ -195,7 +180,6 @@ class UsageLedger:
             tenants: The tenants that are needed, or None for all.
             name: The only app or hostname that is needed, or empty.
         """
-        await self._sum()
         try:
             shards = None
             if tenants is not None:
@@ -294,7 +278,6 @@ class UsageLedger:
 
     async def _run(self) -> None:
         while not await self._connects_within(WRITE_INTERVAL):
-            await self._sum()
             await self._save_unstored()
         await self._check_bucket()
         for number in itertools.count(1):
@@ -361,7 +344,6 @@ class UsageLedger:
 
     async def _write(self) -> None:
         """Write the parts that have changed. If that fails, save them on disk for a later try."""
-        await self._sum()
         if not self._book.changed:
             return
         # A few at a time, so that a distant NATS server does not delay the last parts.
@@ -378,7 +360,7 @@ class UsageLedger:
 
     async def _store(self, parts: Sequence[Part]) -> None:
         try:
-            values = await self._encode(parts)
+            values = self._encode(parts)
             await self._put(values)
         except BaseException:  # includes cancellation by `stop`, which then flushes again
             self._book.changed.update(parts)
@@ -405,7 +387,7 @@ class UsageLedger:
 
     async def _save_unstored(self) -> None:
         if self._spool is not None:
-            await self._spool.save(await self._encode(self._book.changed))
+            await self._spool.save(self._encode(self._book.changed))
 
     async def _store_left_behind(self) -> None:
         """Store what earlier processes have saved. Their keys keep it from counting twice."""
@@ -415,8 +397,8 @@ class UsageLedger:
             except _STORE_ERRORS as error:
                 self._retry_later(error)
 
-    async def _encode(self, parts: Iterable[Part]) -> dict[str, bytes]:
-        return {self._key_of(part): part.encode() async for part in slices.sliced(list(parts))}
+    def _encode(self, parts: Iterable[Part]) -> dict[str, bytes]:
+        return {self._key_of(part): part.encode() for part in parts}
 
     def _key_of(self, part: Part) -> str:
         if self.uploader is not None:

@@ -96,7 +96,7 @@ class WebhooksApi(Endpoints, tag="webhooks"):
 
         A tenant sees only its own webhooks.
         """
-        reply = await self._records.page(call, "webhooks")
+        reply = self._records.page(call, "webhooks")
         await self._add_delivery(reply.body["webhooks"])
         return reply
 

@@ -8,7 +8,6 @@ from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from typing import Any, Final
 
-from smartgw.base import slices
 from smartgw.base.os import memory
 from smartgw.control.api.responses import rfc3339
 from smartgw.control.event_source import EventSource, Observation
@@ -20,8 +19,6 @@ MAX_FINAL_ENTRIES: Final = 10_000
 """The limit on subjects that are gone but have undelivered events. Quotas limit all others."""
 CONCURRENT_EVENTS: Final = 4
 _CONCURRENT_WRITES: Final = 8
-SUBJECTS_PER_SLICE: Final = 50
-"""How many subjects to examine before yielding to the event loop."""
 SUBJECTS_PER_FREEZE: Final = 500
 """After how many more subjects a growing table is excluded from garbage collection."""
 
@@ -60,9 +57,7 @@ class Outbox:
     async def load(self) -> None:
         self.summary = await self._queue.summary()
         self._update_summary(pending=0)
-        for count, entry in enumerate(await self._queue.entries()):
-            if count % SUBJECTS_PER_SLICE == 0:
-                await asyncio.sleep(0)
+        for entry in await self._queue.entries():
             self._remember(entry)
         await self.store_summary()
 
@@ -76,7 +71,7 @@ class Outbox:
     ) -> None:
         """Queue an event for each subject whose state differs from the last reported one."""
         self._ranks = itertools.count()
-        changed = await slices.select(observed.values(), partial(self._is_news, source))
+        changed = list(filter(partial(self._is_news, source), observed.values()))
         for start in range(0, len(changed), _CONCURRENT_WRITES):
             batch = changed[start : start + _CONCURRENT_WRITES]
             await asyncio.gather(*(self._report(source, seen, now) for seen in batch))

@@ -1,6 +1,5 @@
 """The events about domains and problems."""
 
-import asyncio
 import math
 import time
 import zlib
@@ -9,6 +8,7 @@ from functools import partial
 from itertools import filterfalse
 from typing import Any, Final
 
+from smartgw.base import slices
 from smartgw.control.api.health import problem_json
 from smartgw.control.api.services import problem_types
 from smartgw.control.context import Context
@@ -21,7 +21,6 @@ from smartgw.features.apps.domain_keys import DOMAINS, claim_of_key, domain_key
 from smartgw.features.apps.records import APPS, app_of_key
 from smartgw.features.domains.lifecycle import ClaimState
 from smartgw.features.domains.records import DomainClaim
-from smartgw.features.webhooks.outbox import SUBJECTS_PER_SLICE
 from smartgw.state.config_state import ConfigState, StateDiff
 from smartgw.state.lookups import BY_APP, Keys
 from smartgw.telemetry.problem import SubjectKind
@@ -114,9 +113,7 @@ class DomainEvents:
         return status.state.value, "hosts" if lacks_hosts else status.reason or ""
 
     async def _observe(self, _audiences: Set[str | None]) -> AsyncIterator[Observation]:
-        for count, claim in enumerate(self._context.state.listed_records(DOMAINS, DomainClaim)):
-            if count % SUBJECTS_PER_SLICE == 0:
-                await asyncio.sleep(0)
+        async for claim in slices.sliced(self._context.state.listed_records(DOMAINS, DomainClaim)):
             if (observation := self._observation(claim)) is not None:
                 yield observation
 
@@ -206,8 +203,7 @@ class ProblemEvents:
         def owns(tenant: str, app_id: str) -> bool:
             return context.apps.tenant(app_id) == tenant
 
-        for tenant in audiences:
-            await asyncio.sleep(0)
+        async for tenant in slices.sliced(audiences):
             visible = active
             if tenant is not None:
                 findings = context.monitor.tenant_findings

@@ -33,7 +33,7 @@ async def find_avoided(
     found = []
     counts = Counter[str]()
     scores = ((pool, *item) for pool in pools for item in list(pool.scores.items()))
-    async for pool, app_id, score in slices.sliced(scores):
+    async for pool, app_id, score in slices.sliced(scores, seconds=0.001):
         if not score.is_reported(now) or (app := snapshot.app(app_id)) is None:
             continue
         if counts[app.tenant] < _MAX_PER_TENANT and _score_applies(pool, app):

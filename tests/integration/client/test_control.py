@@ -372,7 +372,7 @@ async def test_app_details_include_recent_errors(run: Run, gateway: Gateway) -> 
     for host, status in (("h1", 200), ("h1", 500), ("", 503)):
         counts.count("shop", host, status, 0.01, answered=bool(host))
     counts.count_error("shop", "no_upstream")
-    list(gateway.feature(TrafficFeature).recorder.add(counts, time.time()))
+    gateway.feature(TrafficFeature).recorder.add(counts, time.time())
     request_details = ("203.0.113.7", "GET", "shop.smart-app.test", "/")
     gateway.monitor.requests.add(
         [

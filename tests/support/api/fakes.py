@@ -276,7 +276,7 @@ class FakeGateway:
     async def status(self) -> Mapping[str, Any]:
         if self.broken:
             raise RuntimeError("secret detail")
-        return {**self.shown, **await host_sections(self._records)}
+        return {**self.shown, **host_sections(self._records)}
 
     @property
     def _records(self) -> Sequence[HostRecord]:

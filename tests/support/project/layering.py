@@ -30,7 +30,7 @@ def _patterns(table: str) -> list[str]:
 # files of a new feature need no entry.
 DOES_IO = _patterns("""
     smartgw: __main__ app cli client machine transport
-    smartgw.base: allowance backlog build certificate_keys encryption http_client os pacing slices
+    smartgw.base: allowance build certificate_keys encryption http_client os slices startup
         sorted_keys
     smartgw.control: api core credential_use feature handover limit_table monitor readiness
         recovery settings staleness status workers

@@ -159,13 +159,13 @@ async def test_recent_requests_are_retained() -> None:
         pass
     recent = RecentRequestLog()
     recent.add(log.take_traffic().recent_requests)
-    found = await recent.find(MAX_FAILURES_PER_KIND * 2, app_id="shop")
+    found = recent.find(MAX_FAILURES_PER_KIND * 2, app_id="shop")
     assert Counter(request.kind for request in found) == {
         **{"app_error": 1, "slow": 1, "ok": 2},
         "rate_limited": MAX_FAILURES_PER_KIND,
     }
     assert {request.path for request in found} == {"/"}
-    assert await recent.find(9, request_id="req-2") == []
+    assert recent.find(9, request_id="req-2") == []
     assert (log.written, log.dropped) == (0, 0)
 
 
@@ -186,8 +186,8 @@ async def test_a_flood_evicts_only_failures_of_its_own_tenant_and_reason() -> No
         while log._flush_slice():
             pass
         recent.add(log.take_traffic().recent_requests)
-    assert len(await recent.find(9, status="5xx", tenants=["quiet"])) == 3
-    assert 900 < len(await recent.find(9_999, tenants=["noisy"])) <= MAX_REQUESTS_PER_KIND
+    assert len(recent.find(9, status="5xx", tenants=["quiet"])) == 3
+    assert 900 < len(recent.find(9_999, tenants=["noisy"])) <= MAX_REQUESTS_PER_KIND
     recent.expire(good[0] + RETENTION_SECONDS - 60)
     assert list(recent)
     recent.expire(good[0] + RETENTION_SECONDS + 60)
@@ -362,5 +362,5 @@ async def test_failed_requests_are_bounded_however_many_tenants_fail() -> None:
     for number in range(600):
         recent.add([request._replace(tenant=f"noisy-{number}")] * 60)
     assert 19_000 <= len(list(recent)) <= 20_000
-    assert len(await recent.find(99, tenants=["quiet"])) == 3
-    assert len(await recent.find(99, tenants=["noisy-599"])) >= 31
+    assert len(recent.find(99, tenants=["quiet"])) == 3
+    assert len(recent.find(99, tenants=["noisy-599"])) >= 31

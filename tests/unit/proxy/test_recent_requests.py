@@ -1,6 +1,5 @@
 """Tests which requests are kept and listed under load."""
 
-import asyncio
 import json
 import time
 from collections.abc import Iterable
@@ -40,13 +39,13 @@ def kept(entries: Iterable[Entry]) -> list[FinishedRequest]:
 
 
 @pytest.mark.parametrize("busy_status", [200, 422])
-async def test_busy_apps_never_hide_a_quiet_apps_failure(busy_status: int) -> None:
+def test_busy_apps_never_hide_a_quiet_apps_failure(busy_status: int) -> None:
     flood = [entry(start=101.0, app_id=f"busy-{n % 30}", status=busy_status) for n in range(4_000)]
     log = RecentRequestLog()
     log.add(kept([*flood, entry(app_id="quiet", status=422), *flood]))
     for _ in range(12):
         log.add(kept(flood))
-    found = await log.find(50, now=102.0)
+    found = log.find(50, now=102.0)
     listed = {(item.app_id == "quiet", item.sampled) for item in found}
     assert listed == {(True, False), (False, True)}
 
@@ -58,26 +57,23 @@ def test_successes_are_sampled_only_under_load() -> None:
 
 
 @pytest.mark.extended
-async def test_ten_thousand_apps_are_bounded_and_spare_another_tenant() -> None:
+def test_ten_thousand_apps_are_bounded_and_spare_another_tenant() -> None:
     request = summarize("app_refused", entry(status=422))
     log = RecentRequestLog()
     log.add([request._replace(tenant="quiet")] * 3)
     for kind in ("ok", "ok", "slow", "app_error", "app_refused"):
         log.add(request._replace(app_id=f"app-{n}", kind=kind) for n in range(10_000))
     assert len(list(log)) <= MAX_FAILURES + MAX_SUCCESSES
-    assert len(await log.find(9, tenants=["quiet"])) == 3
+    assert len(log.find(9, tenants=["quiet"])) == 3
 
 
-async def test_a_search_lets_other_work_run_and_survives_eviction() -> None:
+def test_a_search_finds_a_quiet_tenant_after_an_eviction() -> None:
     request = summarize("app_refused", entry(status=422))
     log = RecentRequestLog()
     log.add(request._replace(app_id=f"old-{n}") for n in range(5_000))
     log.add([request._replace(tenant="quiet", path="/webhook", cause="why")])
-    search = asyncio.create_task(log.find(9, text="webhook"))
-    await asyncio.sleep(0)
-    assert not search.done()
     log.add(request._replace(app_id=f"new-{n}", started=200.0) for n in range(MAX_FAILURES))
-    assert [item.tenant for item in await search] == ["quiet"]
+    assert [item.tenant for item in log.find(9, text="webhook")] == ["quiet"]
     assert log.last_cause("quiet", "shop", "app_refused") == "why"
     assert not log.last_cause("other", "shop", "app_refused")
 
@@ -123,7 +119,7 @@ def test_a_forwarded_error_counts_only_if_the_sender_passes_it_on(
     counts.add(batch)
     recorder = Recorder("east/g1", lambda _: "acme")
     for now, traffic in ((1_000.0, counts), (1_010.0, TrafficCounts())):
-        list(recorder.add(traffic, now))
+        recorder.add(traffic, now)
     assert recorder.minute.counts(TallyTable.ERRORS, ("acme", "shop")) == {reason: counted}
 
 
@@ -145,11 +141,11 @@ def test_credentials_in_a_target_are_not_listed(target: bytes, path: str) -> Non
     assert [request.path for request in kept([entry(target=target, status=400)])] == [path]
 
 
-async def test_an_empty_tenant_name_matches_no_request() -> None:
+def test_an_empty_tenant_name_matches_no_request() -> None:
     log = RecentRequestLog()
     log.add(kept([entry(status=401, app_id="", cluster=None)]))
-    assert len(await log.find(10)) == 1
-    assert await log.find(10, tenants=[""]) == []
+    assert len(log.find(10)) == 1
+    assert log.find(10, tenants=[""]) == []
 
 
 def test_a_wrong_password_is_told_from_a_token() -> None:
@@ -169,24 +165,24 @@ class CountedTenants(list[str]):
 
 
 @pytest.mark.parametrize("status", ["", "2xx"])
-async def test_a_poll_visits_only_the_most_recently_active_apps(status: str) -> None:
+def test_a_poll_visits_only_the_most_recently_active_apps(status: str) -> None:
     request = summarize("ok", entry())._replace(tenant="shop")
     log = RecentRequestLog()
     log.add(request._replace(app_id=f"app-{n}", started=n) for n in reversed(range(9_000)))
     log.add([request._replace(app_id="app-0", started=9_000)])
     tenants = CountedTenants(["shop"])
-    found = await log.find(3, status=status, tenants=tenants)
+    found = log.find(3, status=status, tenants=tenants)
     assert [item.app_id for item in found] == ["app-0", "app-8999", "app-8998"]
     assert tenants.lookups < 10
 
 
-async def test_a_search_finds_the_newest_match_in_a_less_active_app() -> None:
+def test_a_search_finds_the_newest_match_in_a_less_active_app() -> None:
     request = summarize("ok", entry())
     log = RecentRequestLog()
     log.add([request._replace(app_id="busy", path="/hook", started=1)])
     log.add([request._replace(app_id="quiet", path="/hook", started=2)])
     log.add([request._replace(app_id="busy", started=3)])
-    assert [item.app_id for item in await log.find(1, text="/hook")] == ["quiet"]
+    assert [item.app_id for item in log.find(1, text="/hook")] == ["quiet"]
 
 
 def test_traffic_is_heavy_only_while_samples_are_fresh() -> None:

@@ -165,7 +165,7 @@ class AppsApi(Endpoints, tag="apps"):
         Apps are sorted by ID.
         """
         covers = call.service.permissions.covers_app
-        reply = await self._reader.page(
+        reply = self._reader.page(
             call, "apps", lambda app: covers(app.app_id) and query.matches(app)
         )
         rows = reply.body["apps"]

@@ -108,7 +108,7 @@ class PoliciesApi(Endpoints, tag="apps"):
 
         Policies are sorted by tenant and name.
         """
-        return await self._reader.page(call, "policies")
+        return self._reader.page(call, "policies")
 
     @endpoint(
         "GET", _PATH, PolicyDetails, query=PolicyQuery, versioned=True, scope=OperationScope.TENANTS

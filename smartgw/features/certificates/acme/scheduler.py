@@ -13,12 +13,12 @@ from collections.abc import Callable, Collection, Mapping, Set
 from dataclasses import replace
 from typing import Final
 
-from smartgw.base import pacing
-from smartgw.base.backlog import Backlog
+from smartgw.base import startup
 from smartgw.base.codec import NewerVersion
 from smartgw.base.encryption import DecryptionError
 from smartgw.base.hostnames import WILDCARD, is_wildcard
 from smartgw.base.reserved_names import Reserved
+from smartgw.base.slices import Backlog
 from smartgw.features.apps.domain_keys import DOMAINS
 from smartgw.features.apps.queries import APP_IDS, changed_apps
 from smartgw.features.apps.records import LABELED_HOSTNAMES
@@ -130,7 +130,7 @@ class RenewalWindows:
             return None
         if not self._propagation.is_assigned(key) or record.not_after < self._clock():
             return RENEWAL_POLL_SECONDS
-        await pacing.turn()
+        await startup.after_start()
         try:
             account = await self._accounts.account(record.ca)
             window, next_poll = await in_thread(lambda: account.renewal_window(id))
@@ -496,7 +496,7 @@ class OrderScheduler:
         with self._tasks.guard("certificate order"):
             try:
                 if slot is not None:
-                    await pacing.turn()
+                    await startup.after_start()
                 if (site := self._inventory.site(name)) is not None:
                     delay = await self._runner.run(site)
                 # Don't delete the certificate while the backlog may still contain a claim for it.

@@ -240,21 +240,17 @@ async def _page(entries: Iterable[_Entry | None], query: CertificatesQuery) -> d
     search = Search.of(query.match)
     after = bytes.fromhex(query.cursor).decode(errors="replace")
 
-    def matches(entry: _Entry | None) -> bool:
-        if entry is None or query.app not in (None, entry.app_id):
+    def matches(entry: _Entry) -> bool:
+        if query.app not in (None, entry.app_id):
             return False
         if not search.text and not search.name:
             return True
         names = (entry.position.partition(" ")[0], entry.app_id or "", *entry.hostnames)
         return search.matches(*names)
 
-    def position(entry: _Entry | None) -> str | None:
-        # Earlier pages are counted, and sort last.
-        return entry.position if entry and entry.position > after else None
-
     limit = query.limit or sys.maxsize
-    first, found, _ = await slices.top_rows(entries, position, limit + 1, matches)
-    rows = [entry for entry in first if entry and position(entry)]
+    found = [entry async for entry in slices.sliced(entries) if entry and matches(entry)]
+    rows = sorted((row for row in found if row.position > after), key=lambda row: row.position)
     certificates = [entry.describe() async for entry in slices.sliced(rows[:limit])]
     cursor = rows[limit - 1].position.encode().hex() if len(rows) > limit else None
-    return {"certificates": certificates, "found": found, "next_cursor": cursor}
+    return {"certificates": certificates, "found": len(found), "next_cursor": cursor}

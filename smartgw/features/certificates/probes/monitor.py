@@ -14,7 +14,7 @@ from dataclasses import asdict
 from typing import Any, Final
 from weakref import WeakValueDictionary
 
-from smartgw.base import pacing
+from smartgw.base import startup
 from smartgw.base.os.saved_value import SavedValue
 from smartgw.control.context import Context
 from smartgw.control.health.heartbeat import MAX_PROBED, GatewayReport
@@ -147,7 +147,7 @@ class ProbeMonitor:
 
     async def _run_scheduled(self, tenant: str, hostname: str) -> None:
         try:
-            await pacing.turn()
+            await startup.after_start()
             await self.probe(hostname, confirm=True)
         except Exception:  # the hostname must stay on the schedule
             self._schedule.record(hostname, time.monotonic(), failed=True)

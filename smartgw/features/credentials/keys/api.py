@@ -8,13 +8,11 @@ import time
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
-from operator import itemgetter
 from typing import Annotated, Any, Final
 
 from pydantic import Field
 
 from smartgw.base.permissions import DEFAULT_TENANT
-from smartgw.base.slices import top_rows
 from smartgw.control.api.models import (
     CredentialFields,
     Model,
@@ -164,7 +162,7 @@ class KeysApi(Endpoints, tag="keys"):
         if query.app is not None and tenants_listed(call) is None:
             find = partial(self._context.state.find_keys, KEYS)
             among = {*find(BY_APP, query.app), *find(WITH_WILDCARD, "")}
-        reply = await self._keys.page(
+        reply = self._keys.page(
             call, "keys", lambda key: not _is_purgeable(key, cutoff) and query.matches(key), among
         )
         await self._uses.update_rows(reply.body["keys"])
@@ -300,18 +298,13 @@ class KeysApi(Endpoints, tag="keys"):
         state = store.state
         revoked = state.find_keys(KEYS, REVOKED, "")
         records = ((key, stored) for key in revoked if (stored := state.stored(key)))
-        batch, total, _ = await top_rows(
-            records,
-            itemgetter(0),
-            _PURGE_BATCH_SIZE,
-            lambda pair: _is_purgeable(pair[1].record, cutoff),
-        )
-        for key, stored in batch:
+        old = [(key, stored) for key, stored in records if _is_purgeable(stored.record, cutoff)]
+        for key, stored in old[:_PURGE_BATCH_SIZE]:
             try:
                 await store.delete(key, stored.revision, intent=intent)
             except Conflict, StateUnavailable:
                 return
-        if total > len(batch):
+        if len(old) > _PURGE_BATCH_SIZE:
             self._next_scan = 0.0  # the next write deletes more
 
 

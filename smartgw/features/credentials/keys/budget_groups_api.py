@@ -77,7 +77,7 @@ class BudgetGroupsApi(Endpoints, tag="keys"):
 
         Groups are sorted by tenant and name.
         """
-        return await self._records.page(call, "budget_groups")
+        return self._records.page(call, "budget_groups")
 
     @_item_endpoint("GET", _ITEM_PATH, BudgetGroupResource)
     async def read_budget_group(self, call: ApiRequest) -> Reply:

@@ -347,7 +347,7 @@ class TokensApi(Endpoints, tag="tokens"):
         if query.app is not None:
             state = self._context.state
             among = state.find_keys(API_TOKENS, ACTS_FOR, app_tenant(state, query.app) or "")
-        reply = await self._records.page(call, "tokens", matches, among)
+        reply = self._records.page(call, "tokens", matches, among)
         await self._context.credential_use.update_rows(reply.body["tokens"])
         return reply
 

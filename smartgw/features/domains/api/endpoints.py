@@ -149,11 +149,11 @@ class Domains(Endpoints, tag="domains"):
         elif (tenants := tenants_listed(call)) is not None:
             apps = (app for tenant in tenants for app in state.find(App, BY_TENANT, tenant))
             among = [key for app in apps for key in state.find_keys(DOMAINS, BY_APP, app.app_id)]
-        reply = await self._records.page(call, "domains", matches, among)
+        reply = self._records.page(call, "domains", matches, among)
         assert isinstance(reply.body, dict)
         has_apex = any(item["domain"] == item["zone"] for item in reply.body["domains"])
         if has_apex and await self._addresses.refresh():
-            reply = await self._records.page(call, "domains", matches, among)
+            reply = self._records.page(call, "domains", matches, among)
             assert isinstance(reply.body, dict)
         for item in reply.body["domains"]:
             self._add_move(call, item)

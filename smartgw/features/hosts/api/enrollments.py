@@ -52,7 +52,7 @@ def _enrollment_json(desired: ConfigState, enrollment: Enrollment) -> dict[str, 
     }
 
 
-async def _page(records: Records, state: ConfigState, call: ApiRequest) -> Reply:
+def _page(records: Records, state: ConfigState, call: ApiRequest) -> Reply:
     query: EnrollmentListQuery = call.query
     keys = None
     if query.tenant is not None:
@@ -70,7 +70,7 @@ async def _page(records: Records, state: ConfigState, call: ApiRequest) -> Reply
             and (keys is None or key_of(enrollment) in keys)
         )
 
-    return await records.page(call, "enrollments", matches, keys)
+    return records.page(call, "enrollments", matches, keys)
 
 
 _check_cluster = partial(check_id, "cluster id")

@@ -5,7 +5,6 @@ from typing import Final
 
 from pydantic import Field
 
-from smartgw.base import slices
 from smartgw.control.api import models
 from smartgw.control.api.operations import ApiRequest, Endpoints, Reply, endpoint
 from smartgw.control.context import Context
@@ -56,7 +55,7 @@ class ClusterKeysApi(Endpoints, tag="hosts"):
         Returns the cluster's keys and the tunnel hosts, connected or not, that have not stored
         them.
         """
-        hosts = [host async for host in slices.sliced(self._keys.host_pins())]
+        hosts = [host for host in self._keys.host_pins()]
         counts = Counter(host.state for host in hosts)
         pending = [host for host in hosts if host.state is not PinState.READY]
         body = {

@@ -118,7 +118,7 @@ class LinksApi(Endpoints, tag="links"):
         """
         state, now = self._context.state, time.time()
         keys = state.find_keys(LINKS, BY_APP, _app(state, call).app_id)
-        reply = await self._links.page(call, "links", lambda link: now < link.expires, keys)
+        reply = self._links.page(call, "links", lambda link: now < link.expires, keys)
         await self._context.credential_use.update_rows(reply.body["links"])
         return reply
 

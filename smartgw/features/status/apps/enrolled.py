@@ -5,7 +5,6 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Final
 
-from smartgw.base import slices
 from smartgw.control.live_status import HOST_REASONS, LiveState, Status
 from smartgw.features.hosts.records import ENROLLMENTS, TOKENS
 from smartgw.features.hosts.tokens import EnrollmentToken
@@ -95,9 +94,7 @@ class EnrolledApps:
         self._have_run.pop(app_id, None)
         self._not_reconnected.discard(app_id)
 
-    async def find_lost_hosts(
-        self, now: float, waiting_tenant: Callable[[str], str | None]
-    ) -> None:
+    def find_lost_hosts(self, now: float, waiting_tenant: Callable[[str], str | None]) -> None:
         """Start or end the wait for the apps from `resume`. Call this only once hosts can connect.
 
         Args:
@@ -107,9 +104,9 @@ class EnrolledApps:
             self._reconnect_deadline = now + CONNECT_SECONDS
         if now < self._reconnect_deadline:
             return
-        async for app_id in slices.sliced(list(self._have_run)):
-            tenant = self._have_run.pop(app_id, None)
-            if tenant is not None and waiting_tenant(app_id) == tenant:
+        have_run, self._have_run = self._have_run, {}
+        for app_id, tenant in have_run.items():
+            if waiting_tenant(app_id) == tenant:
                 self._not_reconnected.add(app_id)
                 self._on_change(app_id)
 
@@ -120,12 +117,10 @@ class EnrolledApps:
         if wildcards := [pattern for pattern in apps if "*" in pattern]:
             self._wildcards[key] = Patterns(wildcards)
 
-    async def refresh(self, now: float) -> None:
+    def refresh(self, now: float) -> None:
         """Start or end the wait for each app's hosts. Call this only once hosts can connect."""
-        async for app_id in slices.sliced(list(self._deadlines)):
-            if app_id not in self._deadlines:
-                continue  # its host was revoked in the meantime
-            if (deadline := self._deadlines[app_id]) is None:
+        for app_id, deadline in list(self._deadlines.items()):
+            if deadline is None:
                 self._deadlines[app_id] = now + CONNECT_SECONDS
             elif now >= deadline:
                 del self._deadlines[app_id]

@@ -4,7 +4,6 @@ import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Final
 
-from smartgw.base import slices
 from smartgw.base.wording import summarize_names
 from smartgw.control.context import Context
 from smartgw.control.health.problems import outage_key
@@ -87,7 +86,7 @@ class AppProblems:
         """Return whether the next findings will report an app as down."""
         return APP_DOWN in self._problems_of(app_id, status, now, is_failing=False)
 
-    async def findings(
+    def findings(
         self,
         down: Mapping[str, Status],
         failing: Mapping[str, Status],
@@ -109,15 +108,15 @@ class AppProblems:
                 a large outage, visiting them every second would take a fifth of a core.
         """
         if not is_unchanged or not self._valid[0] <= now < self._valid[1]:
-            await self._classify(down, failing, routable, now)
+            self._classify(down, failing, routable, now)
         first_with_advice: dict[tuple[str, str], ProblemKey] = {}
         own = [
             self._own_finding(kind, subject, status, lost_quorum, overflow, first_with_advice)
-            async for kind, subject, status, overflow in slices.sliced(self._separate)
+            for kind, subject, status, overflow in self._separate
         ]
         return [*own, *self._shared]
 
-    async def _classify(
+    def _classify(
         self,
         down: Mapping[str, Status],
         failing: Mapping[str, Status],
@@ -127,23 +126,23 @@ class AppProblems:
         """Decide which apps have a problem, and which problem covers each."""
         valid_until = math.inf
         statuses = {**down, **failing}
-        async for _, app_id in slices.sliced(list(self._subjects)):
+        for _, app_id in self._subjects:
             if (status := routable.get(app_id)) and _awaits_report(status, now):
                 statuses.setdefault(app_id, status)
         entries: set[_Entry] = set()
-        async for app_id, status in slices.sliced(statuses.items()):
+        for app_id, status in statuses.items():
             kinds = self._problems_of(app_id, status, now, is_failing=app_id in failing)
             entries.update((kind, app_id) for kind in kinds)
             valid_until = min(valid_until, _next_threshold(status, now))
         if entries != self._subjects.keys():
             valid_until = now  # an app's problems also depend on those that it had before
-        await self._assign_subjects(entries)
+        self._assign_subjects(entries)
         covered: dict[tuple[ProblemType, Subject], list[str]] = {}
-        async for (kind, app_id), subject in slices.sliced(self._subjects.items()):
+        for (kind, app_id), subject in self._subjects.items():
             covered.setdefault((kind, subject), []).append(app_id)
         self._separate = []
         self._shared = []
-        async for (kind, subject), apps in slices.sliced(covered.items()):
+        for (kind, subject), apps in covered.items():
             if subject.kind == SubjectKind.APP:
                 app_id = subject.name
                 self._separate.append((kind, subject, statuses[app_id], self._overflow(app_id)))
@@ -178,14 +177,11 @@ class AppProblems:
         if was_failing:
             yield APP_FAILING  # an app that has gone on to be down has not recovered
 
-    async def _assign_subjects(self, entries: set[_Entry]) -> None:
-        known = self._subjects
-        subjects = {
-            entry: known[entry] for entry in await slices.select(known, entries.__contains__)
-        }
+    def _assign_subjects(self, entries: set[_Entry]) -> None:
+        subjects = {entry: known for entry, known in self._subjects.items() if entry in entries}
         separate = sum(subject.kind == SubjectKind.APP for subject in subjects.values())
-        new = await slices.sort(entries - subjects.keys(), key=lambda entry: entry[1])
-        async for kind, app_id in slices.sliced(new):
+        new = sorted(entries - subjects.keys(), key=lambda entry: entry[1])
+        for kind, app_id in new:
             if separate < MAX_SEPARATE:
                 separate += 1
                 subjects[kind, app_id] = Subject(SubjectKind.APP, app_id)

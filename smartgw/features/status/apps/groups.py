@@ -32,16 +32,16 @@ class GroupList:
         """A hash of `groups`, in hex."""
         return f"{self._total % (1 << 8 * _DIGEST_BYTES):0{2 * _DIGEST_BYTES}x}"
 
-    def replace(self, source: str, after: UpstreamGroup | None) -> Iterator[None]:
-        """Replace or remove what a source contributes, one name per step."""
+    def replace(self, source: str, after: UpstreamGroup | None) -> None:
+        """Replace or remove what a source contributes."""
         before = self._sources.pop(source, None)
         if after is not None:
             self._sources[source] = after
         if before != after:
-            yield from self._count(after, 1)
-            yield from self._count(before, -1)
+            self._count(after, 1)
+            self._count(before, -1)
 
-    def _count(self, group: UpstreamGroup | None, step: int) -> Iterator[None]:
+    def _count(self, group: UpstreamGroup | None, step: int) -> None:
         if group is None:
             return
         kind = group._replace(names=())
@@ -52,7 +52,6 @@ class GroupList:
                 del self._counts[kind, name]
             if was_listed != ((kind, name) in self._counts):
                 self._toggle(kind, name)
-            yield
 
     def _toggle(self, kind: UpstreamGroup, name: str) -> None:
         """Add or remove a name, and split the names up to the next boundary again."""

@@ -10,7 +10,6 @@ from collections import defaultdict
 from dataclasses import dataclass, field
 from typing import Final
 
-from smartgw.base import slices
 from smartgw.base.table_quota import TableQuota
 from smartgw.control.context import Context
 from smartgw.control.health.heartbeat import MAX_FAILING_APPS
@@ -68,7 +67,7 @@ class RecentOutcomes:
         self._last_served.pop(app_id, None)
         self._unwatch(app_id)
 
-    async def refresh(self, now: float) -> None:
+    def refresh(self, now: float) -> None:
         """Update `failing`, and the outcomes in this gateway's report."""
         totals: defaultdict[str, Outcomes] = defaultdict(Outcomes)
         rates: defaultdict[str, float] = defaultdict(float)
@@ -80,7 +79,7 @@ class RecentOutcomes:
                     rates[app_id] = max(rates[app_id], outcomes.failure_rate)
         own: dict[str, Outcomes] = {}
         by_tenant: defaultdict[str, list[tuple[float, str]]] = defaultdict(list)
-        async for app_id in slices.sliced([*rates.keys() | self._windows.keys()]):
+        for app_id in rates.keys() | self._windows.keys():
             outcomes = self._summarize(app_id, now)
             rates[app_id] = max(rates[app_id], outcomes.failure_rate)
             if rates[app_id] >= DEGRADED_RATE:

@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from itertools import chain, islice
 from typing import Final
 
-from smartgw.base import pacing, slices
+from smartgw.base import slices, startup
 from smartgw.control.context import Context
 from smartgw.control.health.summary import ImpairedApps
 from smartgw.control.live_status import LiveState, LostApps, Status, Transition
@@ -273,11 +273,11 @@ class AppStatuses:
         context = self._context
         # Callers evaluate the apps that they ask about, so the hosts must be current even while
         # the other apps wait for the start to end, or for their turn.
-        while pacing.is_starting():
+        while startup.is_starting():
             await self._read_upstreams()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(_REFRESH_SECONDS):
-                    await pacing.after_start()
+                    await startup.after_start()
         if time.time() > self._resume_until:
             self._down_since.clear()
             self._still_down.clear()
@@ -285,8 +285,8 @@ class AppStatuses:
         # A gateway that starts without a quorum serves its saved state for as long as that lasts.
         has_started = context.readiness.discovery_complete and context.shared.known
         if has_started:
-            await self._enrolled.refresh(time.monotonic())
-            await self._enrolled.find_lost_hosts(time.monotonic(), self._waiting_tenant)
+            self._enrolled.refresh(time.monotonic())
+            self._enrolled.find_lost_hosts(time.monotonic(), self._waiting_tenant)
         lost_quorum = context.lost_quorum()
         self._has_quorum = lost_quorum is None
         outages = context.heartbeat.outages
@@ -296,7 +296,7 @@ class AppStatuses:
         if clusters != self._clusters:
             self._clusters = clusters
             self._stale.update(self._statuses)
-        await self._outcomes.refresh(time.monotonic())
+        self._outcomes.refresh(time.monotonic())
         self._stale.update(self._failing, self._outcomes.failing)
         async for app_id in slices.sliced(list(self._stale)):
             if time.monotonic() >= self._upstreams_due:
@@ -313,13 +313,13 @@ class AppStatuses:
                     continue  # the app has changed again
             self._stale.discard(app_id)
             self._update(app_id)
-        await self._find_lost_apps()
+        self._find_lost_apps()
         if has_started:
             # Hosts that have connected in the meantime may have outdated many results.
             self._has_checked_all |= len(self._stale) <= _MAX_INLINE_UPDATES
             is_unchanged = not self._have_problems_changed
             self._have_problems_changed = False
-            self.findings = await self._problems.findings(
+            self.findings = self._problems.findings(
                 self._down,
                 self._failing,
                 self._routable,
@@ -338,15 +338,13 @@ class AppStatuses:
         await self._upstreams.refresh(has_urls=bool(self._dependents))
         self._upstreams_due = time.monotonic() + _REFRESH_SECONDS
 
-    async def _find_lost_apps(self) -> None:
+    def _find_lost_apps(self) -> None:
         """Update `lost`, and then the advice for those apps if their target has changed."""
         read_only = defaultdict[str, dict[str, tuple[str, ...]]](dict)
         down = defaultdict[str, list[str]](list)
-        apps = (
-            await slices.sort(list(self._down), key=str) if self._context.heartbeat.outages else []
-        )
-        async for app_id in slices.sliced(apps):
-            if (status := self._down.get(app_id)) is None or not status.lost_cluster:
+        apps = sorted(self._down) if self._context.heartbeat.outages else []
+        for app_id in apps:
+            if not (status := self._down[app_id]).lost_cluster:
                 continue
             if status.standbys:
                 read_only[status.lost_cluster][app_id] = status.standbys
@@ -359,7 +357,7 @@ class AppStatuses:
         targets = {cluster: lost.target for cluster, lost in self.lost.items()}
         if targets != self._targets:
             self._targets = targets
-            async for app_id in slices.sliced(apps):
+            for app_id in apps:
                 self._update(app_id)
 
     def _update(self, app_id: str) -> None:

@@ -13,7 +13,6 @@ from typing import Final, NamedTuple
 
 from pydantic import Field, ValidationError
 
-from smartgw.base import slices
 from smartgw.control.api.models import Model
 from smartgw.control.api.operations import Reply
 from smartgw.control.api.relay import ReadCall, gateway_query
@@ -120,7 +119,7 @@ class Upstreams:
             lists[_Source(report.cluster, report.tenants), digest] = page.groups
         if lists.keys() != self._indexed_digests:
             entries = ((source, group) for (source, _), groups in lists.items() for group in groups)
-            await self._index({entry async for entry in slices.sliced(entries)})
+            self._index(set(entries))
             self._indexed_digests = set(lists)
         self.reported = reported
 
@@ -132,11 +131,11 @@ class Upstreams:
         self._changed.update(self._hosts.dialed.with_containers(disconnected ^ self._disconnected))
         self._disconnected = disconnected
         known = self._hosts.known
-        async for host_id, host in known.take_changed(self._changed):
+        for host_id, host in known.take_changed(self._changed):
             group = None if host is None else _group(known.as_served(host), disconnected)
-            await slices.run(self._list.replace(host_id, group))
+            self._list.replace(host_id, group)
         failing = UpstreamGroup("upstream_unreachable", names=tuple(sorted(urls)))
-        await slices.run(self._list.replace(_URLS, failing))
+        self._list.replace(_URLS, failing)
         if self._list.digest != self._first_page.digest:
             self._own = tuple(self._list.groups)
             can_be_fetched = context.heartbeat.nats is not None
@@ -181,9 +180,8 @@ class Upstreams:
             return first.model_copy(update={"groups": tuple(groups)})
         return previous
 
-    async def _index(self, entries: set[tuple[_Source, UpstreamGroup]]) -> None:
-        # Additions come first, so that an app that only changes its group is never without hosts.
-        async for entry in slices.sliced([*entries - self._indexed, *self._indexed - entries]):
+    def _index(self, entries: set[tuple[_Source, UpstreamGroup]]) -> None:
+        for entry in entries ^ self._indexed:
             added = (entry,) if entry in entries else ()
             for name in entry[1].names:
                 others = tuple(item for item in self._by_name.pop(name, ()) if item != entry)

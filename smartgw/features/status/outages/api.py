@@ -8,7 +8,6 @@ from urllib.parse import urlsplit
 
 from pydantic import Field
 
-from smartgw.base import slices
 from smartgw.base.hostnames import canonical_pattern, wildcard_of
 from smartgw.control.api.models import DEFAULT_PAGE, Model, PageSize, Time
 from smartgw.control.api.operations import (
@@ -207,10 +206,7 @@ class OutagesApi(Endpoints, tag="gateway"):
         began = found.recorded_since
         return Reply(
             {
-                "outages": [
-                    _describe(item, now, with_gateways=is_platform)
-                    async for item in slices.sliced(shown)
-                ],
+                "outages": [_describe(item, now, with_gateways=is_platform) for item in shown],
                 "summary": await asyncio.to_thread(_summarize, found, selection),
                 "truncated": found.is_truncated or len(shown) < len(found.outages),
                 "recorded_since": began and rfc3339(max(began, now - RETENTION_SECONDS)),

@@ -1,6 +1,5 @@
 """Counts an app's requests by minute while some of them fail. Times are Unix seconds."""
 
-from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Final
 
@@ -105,12 +104,11 @@ class IntervalCounter:
         changed, self._changed = self._changed, {}
         return changed
 
-    def expire(self, now: float) -> Iterator[None]:
+    def expire(self, now: float) -> None:
         """Stop watching the apps that have had no request since they failed."""
-        for app_id in list(self._watched):
-            if (watch := self._watched.get(app_id)) and now - watch.failed_at > QUIET_SECONDS:
+        for app_id, watch in list(self._watched.items()):
+            if now - watch.failed_at > QUIET_SECONDS:
                 del self._watched[app_id]
-            yield
 
     def forget(self, app_id: str) -> None:
         """Forget an app that was deleted, or that now belongs to another tenant."""

@@ -109,8 +109,8 @@ class StatusPeriods:
             self._end(tracked, now)
         self._interrupted.pop((app_id, ""), None)
 
-    def changes(self, now: float, failed_at: Callable[[str], float]) -> Iterator[Outage | None]:
-        """Yield the periods to store, and None for each that has to wait.
+    def changes(self, now: float, failed_at: Callable[[str], float]) -> Iterator[Outage]:
+        """Yield the periods to store.
 
         Args:
             failed_at: Returns when a request to an app last failed.
@@ -123,7 +123,8 @@ class StatusPeriods:
             is_counted = outage.end is not None and now >= outage.end + _COUNTING_SECONDS
             if tracked.is_stored or is_counted:
                 del self._changed[tracked]
-            yield outage if tracked.is_stored else None
+            if tracked.is_stored:
+                yield outage
 
     def _begin(self, outage: Outage, *, is_starting: bool) -> None:
         app_id, hostname = subject = outage.app_id, outage.name

@@ -10,7 +10,6 @@ from weakref import WeakValueDictionary
 
 from pydantic import ValidationError
 
-from smartgw.base import slices
 from smartgw.control.api.operations import Reply
 from smartgw.control.api.relay import ReadCall, gateway_query
 from smartgw.control.api.responses import ApiError
@@ -120,7 +119,7 @@ class OutageReader:
                 name: body for name, body in bodies.items() if body is not None
             }
         histories = {}
-        async for name, body in slices.sliced(bodies.items()):
+        for name, body in bodies.items():
             with contextlib.suppress(ValidationError):
                 histories[name] = GatewayHistory.model_validate(body)
         if (own := await self._recording.find(selection)) is not None:

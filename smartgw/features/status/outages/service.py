@@ -349,13 +349,11 @@ class OutageRecording:
             self._add(downtime(self._name, "gateway_stalled", now - paused + _TICK_SECONDS, now))
         await slices.run(self._catch_up(periods))
         self._update_downtimes(now)
-        async for outage in slices.sliced(periods.changes(now, self._counter.failed_at)):
-            if outage is not None:
-                self._add(outage)
+        self._add(*periods.changes(now, self._counter.failed_at))
         if is_last or self._checked_at >= self._counts_at:
             self._counts_at = self._checked_at + _COUNTS_SECONDS
             self._add_intervals()
-            await slices.run(self._counter.expire(now))
+            self._counter.expire(now)
         self._add_events()
         await self._forget_deleted()
         self._add_problems(is_last=is_last)
@@ -462,12 +460,12 @@ class OutageRecording:
             self._prune_at = now + _PRUNE_SECONDS
             self._unpruned = 0
             await self._in_thread(lambda: self._store.prune(time.time()))
-            await self._forget_deleted_apps()
+            self._forget_deleted_apps()
 
-    async def _forget_deleted_apps(self) -> None:
+    def _forget_deleted_apps(self) -> None:
         """Forget the apps that were deleted while the gateway was not running."""
         context = self._context
-        async for app_id in slices.sliced(list(self._has_run) if context.shared.loaded else ()):
+        for app_id in list(self._has_run) if context.shared.loaded else ():
             if self._periods is not None and context.apps.tenant(app_id) is None:
                 self._end_lifetime(app_id, self._last_alive)
                 self._forget(self._periods, app_id)

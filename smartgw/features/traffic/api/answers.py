@@ -8,7 +8,6 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from itertools import chain, product
 
-from smartgw.base import slices
 from smartgw.base.errors import Reason
 from smartgw.control.api.responses import rfc3339
 from smartgw.control.context import Context
@@ -63,8 +62,7 @@ class LocalAnswers:
         hosts = self._listed_hosts
         name = self._context.heartbeat.name
         page = hosts[query.offset : query.offset + query.limit]
-        rows = [HostRow.of(host, name, self._hosts.dialed) async for host in slices.sliced(page)]
-        await asyncio.sleep(0)
+        rows = [HostRow.of(host, name, self._hosts.dialed) for host in page]
         return messages.HostPage.model_construct(
             hosts_version=version, total=len(hosts), hosts=rows
         )
@@ -77,19 +75,20 @@ class LocalAnswers:
         for table, (minute, share) in product(query.tables, parts):
             keys: Sequence[SeriesKey] | None = query.keys
             if keys is None:
-                keys = await slices.select(
-                    minute.series(table),
-                    lambda key: all(key) and (query.tenants is None or key[0] in query.tenants),
-                )
-            rows = ((key, row) for key in keys for row in list(minute.rows(table, key).items()))
-            async for key, (name, tally) in slices.sliced(rows):
+                keys = [
+                    key
+                    for key in minute.series(table)
+                    if all(key) and (query.tenants is None or key[0] in query.tenants)
+                ]
+            rows = ((key, row) for key in keys for row in minute.rows(table, key).items())
+            for key, (name, tally) in rows:
                 if names is None or name in names:
                     tallies[(cluster, name) if name else key].add(tally.scaled(share))
-        return messages.Traffic.model_construct(rows=await _busiest(tallies))
+        return messages.Traffic.model_construct(rows=_busiest(tallies))
 
     async def _deployments(self, query: messages.DeploymentsQuery) -> messages.Deployments:
         rows = []
-        async for name in slices.sliced(query.names):
+        for name in query.names:
             minute = self._recorder.minute.rows(TallyTable.DEPLOYMENTS, query.key).get(
                 name, Tally()
             )
@@ -111,7 +110,7 @@ class LocalAnswers:
             keys = tuple(part_key(key, query.part) for key in query.keys)
             records = chain.from_iterable(history.records(key, tier=0) for key in keys)
         steps: dict[int, list[int]] = {}
-        async for step, packed in slices.sliced(chain(running, records)):
+        for step, packed in chain(running, records):
             if step < query.first:
                 continue
             previous = steps.get(step, idle)
@@ -134,7 +133,7 @@ class LocalAnswers:
         if isinstance(query, messages.RequestsInPeriodQuery):
             offset = time.time() - time.monotonic()
             period = query.since - offset, query.until - offset
-        found = await self._context.monitor.requests.find(
+        found = self._context.monitor.requests.find(
             query.limit,
             now=time.monotonic(),
             failed=query.failed,
@@ -148,7 +147,7 @@ class LocalAnswers:
             period=period,
         )
         requests, routes = [], {}
-        async for request in slices.sliced(found):
+        for request in found:
             # Other causes may name the platform's authentication service.
             is_denied = request.status in _DENIED or request.kind == Reason.TOO_MANY_GUESSES
             may_see_cause = query.tenants is None or is_denied
@@ -200,11 +199,11 @@ def _describe(request: FinishedRequest, gateway: str) -> models.ReportedRequest:
     )
 
 
-async def _busiest(
+def _busiest(
     tallies: Mapping[tuple[str, str], Tally],
 ) -> list[tuple[tuple[str, str], list[int]]]:
     """Return up to `MAX_RANKED` rows with traffic, preferring rows with failures."""
-    rows = await slices.select(tallies.items(), lambda row: row[1].requests)
+    rows = [row for row in tallies.items() if row[1].requests]
     if len(rows) > MAX_RANKED:
-        rows = await slices.sort(rows, key=lambda row: (not row[1].failed, -row[1].requests))
-    return [(key, tally.pack()) async for key, tally in slices.sliced(rows[:MAX_RANKED])]
+        rows.sort(key=lambda row: (not row[1].failed, -row[1].requests))
+    return [(key, tally.pack()) for key, tally in rows[:MAX_RANKED]]

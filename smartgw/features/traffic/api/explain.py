@@ -38,7 +38,6 @@ from smartgw.features.apps.queries import ORPHANS, app_at, app_names, get_app
 from smartgw.features.domains.api.endpoints import Domains
 from smartgw.features.hosts.api.hosts import HostRow
 from smartgw.features.hosts.feature import HostsFeature
-from smartgw.features.hosts.status import HOST_BATCH_SIZE
 from smartgw.features.traffic.verdict import Peer, Verdict, is_local, peer_of, verdict_of
 from smartgw.proxy.explain import ExplainRequest
 from smartgw.proxy.hooks import ExplanationRecorder
@@ -482,7 +481,7 @@ class ExplainApi(Endpoints, tag="gateway"):
             explanation = {**explanation, "steps": [*explanation["steps"], *claimed, *deleted]}
         app_id, policy = explanation["app_id"], explanation["policy"]
         local = any(attempt["role"] == "local" for attempt in explanation["attempts"])
-        unrouted = [] if app_id is None or local else await self._unrouted(app_id)
+        unrouted = [] if app_id is None or local else self._unrouted(app_id)
         durable = self._gateway.store
         registered = owner = None
         if app_id is not None:
@@ -499,10 +498,10 @@ class ExplainApi(Endpoints, tag="gateway"):
             "unrouted": unrouted,
         }
 
-    async def _unrouted(self, app_id: str) -> list[dict[str, Any]]:
+    def _unrouted(self, app_id: str) -> list[dict[str, Any]]:
         """Return the hosts that announce the app but get no requests, with the reasons."""
         unrouted: list[dict[str, Any]] = []
-        for number, host in enumerate(self._hosts.known.of_apps((app_id,))):
+        for host in self._hosts.known.of_apps((app_id,)):
             rejected_apps = dict(host.refused_apps)
             healthy = host.state == "healthy" and app_id not in rejected_apps
             if not healthy and (app_id in host.apps or app_id in rejected_apps):
@@ -518,8 +517,6 @@ class ExplainApi(Endpoints, tag="gateway"):
                 )
                 if len(unrouted) == MAX_UNROUTED:
                     break
-            if number % HOST_BATCH_SIZE == HOST_BATCH_SIZE - 1:
-                await asyncio.sleep(0)
         return unrouted
 
 

@@ -1,12 +1,12 @@
 """The per-app metrics endpoint."""
 
-import asyncio
 from collections.abc import Iterator, Mapping
 from itertools import chain
 from typing import Final
 
 from aiohttp import web
 
+from smartgw.base import slices
 from smartgw.control.api.operations import (
     ApiRequest,
     Endpoints,
@@ -40,15 +40,12 @@ class AppMetricsApi(Endpoints, tag="health"):
         scrape.
         """
         apps = self._counts
-        batches = []
         families = chain(
             app_families(apps.read()),
             call_families(*apps.read_calls()),
             gen_ai_families(apps.models.series),
         )
-        for batch in exposition.render_in_batches(families):
-            batches.append(batch)
-            await asyncio.sleep(0)
+        batches = [batch async for batch in slices.sliced(exposition.render_in_batches(families))]
         return web.Response(
             body=b"".join(batches), headers={"Content-Type": exposition.CONTENT_TYPE}
         )

@@ -1,5 +1,6 @@
 """Builds the responses of the traffic API for one caller."""
 
+import math
 import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -8,7 +9,6 @@ from itertools import chain
 from operator import itemgetter
 from typing import Any, Final
 
-from smartgw.base import slices
 from smartgw.base.errors import Reason
 from smartgw.base.pasted import Search, request_id_in, request_text, unwrapped
 from smartgw.base.permissions import DEFAULT_TENANT, Permissions
@@ -116,7 +116,7 @@ class View:
         """Return a `TrafficSummary`."""
         await self._load_hosts()
         hosts = HostCount()
-        async for key in slices.sliced(await self._visible_hosts()):
+        for key in self._visible_hosts():
             hosts.add(self._hosts.hosts[key])
         total = self._minute_query(TallyTable.TOTAL, *self._total_keys())
         handled: dict[str, Tally] = {}
@@ -128,7 +128,7 @@ class View:
                 self._minute_query(TallyTable.FORWARDS, HANDLED),
                 self._minute_query(TallyTable.TOTAL, HANDLED),
             )
-            entered, forwards = await _sum_rows(totals), await _sum_rows(forwarded)
+            entered, forwards = _sum_rows(totals), _sum_rows(forwarded)
             for name, answer in sorted(by_gateway.items()):
                 handled[name] = Tally.sum(Tally.unpack(packed) for _, packed in answer.rows)
         else:
@@ -182,10 +182,10 @@ class View:
         )
         answers = (await self._query(messages.SERIES, peer_query)).values()
         tallies: defaultdict[int, Tally] = defaultdict(Tally)
-        async for step, packed in slices.sliced(chain(*(answer.steps for answer in answers))):
+        for step, packed in chain(*(answer.steps for answer in answers)):
             tallies[step].add(Tally.unpack(packed))
         columns: Json = {"rate": [], "error_rate": [], "p50_ms": [], "p95_ms": []}
-        async for step in slices.sliced(steps):
+        for step in steps:
             # In the longer ranges, the last step is still in progress.
             seconds = min(step_seconds, self._now - step * step_seconds)
             for name, value in _point(tallies.get(step), seconds).items():
@@ -227,7 +227,7 @@ class View:
     async def apps(self, query: models.AppTrafficQuery) -> Json:
         """Return an `AppTrafficList`."""
         await self._load_hosts()
-        catalog = await self._collector.catalog(self._hosts, self._tenants)
+        catalog = self._collector.catalog(self._hosts, self._tenants)
         self._state = catalog.state
         visible = catalog.ordered
         found = visible
@@ -235,16 +235,12 @@ class View:
         named = {search.text, unwrapped(query.match)} if search.text else set()
         if search.text:
             named.add(app_at(catalog.state, search.name, self._context.settings.base_domains) or "")
-            found = await slices.select(
-                found, lambda app: app.app_id in named or search.matches(app.text)
-            )
+            found = [app for app in found if app.app_id in named or search.matches(app.text)]
         if not query.sort:
-            found = await slices.rank(
-                found, lambda app: -1 if app.app_id in named else self._urgency(app)
-            )
+            found = sorted(found, key=lambda app: -1 if app.app_id in named else self._urgency(app))
         busiest = messages.MinuteQuery(tables=(TallyTable.TOTAL,), tenants=self._tenants)
         page = await self._page(found, query, busiest, _series_key)
-        rows = [self._app_row(app.app_id, tally) async for app, tally in slices.sliced(page)]
+        rows = [self._app_row(app.app_id, tally) for app, tally in page]
         await self._access.add_to(rows, self._state, self._permissions.tenants)
         return {"apps": rows, **self._page_fields(query, len(found), len(visible))}
 
@@ -259,7 +255,7 @@ class View:
             self._minute_query(TallyTable.TOTAL, key),
             self._minute_query(TallyTable.ERRORS, key),
         )
-        traffic, by_cluster = await _sum_rows(totals), await _sum_rows(failures)
+        traffic, by_cluster = _sum_rows(totals), _sum_rows(failures)
         errors: Counter[str] = Counter()
         for (_, reason), tally in by_cluster.items():
             errors[reason] += tally.requests
@@ -328,7 +324,7 @@ class View:
             model: {"name": model, "default": model == catalog.default, "deployments": []}
             for model in page
         }
-        async for name, (model, deployment) in slices.sliced(deployments.items()):
+        for name, (model, deployment) in deployments.items():
             row = self._deployment_row(app_id, deployment, minute[name], hour[name])
             rows[model]["deployments"].append(row)
         fields = self._page_fields(query, len(found), len(catalog.models))
@@ -344,7 +340,7 @@ class View:
         for start in range(0, len(names) or 1, _ROWS_PER_QUERY):
             query = messages.DeploymentsQuery(key=key, names=names[start : start + _ROWS_PER_QUERY])
             for answer in (await self._query(messages.DEPLOYMENTS, query)).values():
-                async for name, last_minute, last_hour in slices.sliced(answer.rows):
+                for name, last_minute, last_hour in answer.rows:
                     minute[name].add(Tally.unpack(last_minute))
                     hour[name].add(Tally.unpack(last_hour))
         return minute, hour
@@ -381,31 +377,27 @@ class View:
         if query.app:
             # Rules and catalogs can send an app's requests to the hosts of other apps.
             used = hosts.keys() & await self._traffic(busiest)
-            visible = await self._visible_among(
-                (*self._hosts.keys_by_app.get(query.app, ()), *used)
-            )
+            visible = self._visible_among((*self._hosts.keys_by_app.get(query.app, ()), *used))
         else:
-            visible = await self._visible_hosts()
+            visible = self._visible_hosts()
         if query.cluster:
-            visible = await slices.select(visible, lambda key: key[0] == query.cluster)
+            visible = [key for key in visible if key[0] == query.cluster]
         found = visible
         if query.id:
-            found = await slices.select(found, lambda key: key[1] == query.id)
+            found = [key for key in found if key[1] == query.id]
         search = Search.of(query.match)
         if search.text:
-            found = [
-                key async for key in slices.sliced(found) if search.matches(self._host_text(key))
-            ]
+            found = [key for key in found if search.matches(self._host_text(key))]
         if query.sort in ("", "state", "-state"):
-            found = await slices.rank(
+            found = sorted(
                 found,
-                lambda key: (state_rank(hosts[key]), not self._is_avoided(key)),
-                descending=query.sort == "-state",
+                key=lambda key: (state_rank(hosts[key]), not self._is_avoided(key)),
+                reverse=query.sort == "-state",
             )
         if search.text and not query.sort:
-            found = await slices.rank(found, lambda key: key[1].casefold() != search.text)
+            found = sorted(found, key=lambda key: key[1].casefold() != search.text)
         page = await self._page(found, query, busiest, lambda key: key)
-        rows = [self._host_row(key, tally, query.app) async for key, tally in slices.sliced(page)]
+        rows = [self._host_row(key, tally, query.app) for key, tally in page]
         fields = self._page_fields(query, len(found), len(visible))
         return {"hosts": rows, "note": self._hosts_note(), **fields}
 
@@ -421,21 +413,17 @@ class View:
         self._hosts, answered = await self._collector.hosts(self._gateway)
         self._answered = set(answered)
 
-    async def _visible_hosts(self) -> Sequence[HostKey]:
+    def _visible_hosts(self) -> Sequence[HostKey]:
         if self._tenants is None:
             return self._hosts.order
         apps = (app for name in self._tenants for app in self._state.find(App, BY_TENANT, name))
         by_app = self._hosts.keys_by_app
-        return await self._visible_among(key for app in apps for key in by_app.get(app.app_id, ()))
+        return self._visible_among(key for app in apps for key in by_app.get(app.app_id, ()))
 
-    async def _visible_among(self, keys: Iterable[HostKey]) -> Sequence[HostKey]:
+    def _visible_among(self, keys: Iterable[HostKey]) -> Sequence[HostKey]:
         """Return those of the hosts that the caller may see, in the order of the index."""
-        visible = {
-            key
-            async for key in slices.sliced(keys)
-            if self._tenants is None or self._serves_caller(key)
-        }
-        return await slices.sort(visible, key=itemgetter(1, 0))
+        visible = {key for key in keys if self._tenants is None or self._serves_caller(key)}
+        return sorted(visible, key=itemgetter(1, 0))
 
     def _serves_caller(self, key: HostKey) -> bool:
         host = self._hosts.hosts.get(key)
@@ -523,13 +511,12 @@ class View:
             answers = (await self._query(messages.REQUESTS_IN_PERIOD, in_period)).values()
         else:
             answers = (await self._query(messages.REQUESTS, peer_query)).values()
-        reported = (item for answer in answers for item in answer.with_routes())
-        found = [item async for item in slices.sliced(reported)]
+        found = [item for answer in answers for item in answer.with_routes()]
         # The search for one request, and the list of one gateway, show every step.
         if not (query.id or self._gateway):
             found = [item for item in found if not _is_declined_forward(item)]
         found = _fair_share(_without_forwarding_copies(found), query.limit, self._now)
-        rows = [self._request_row(item) async for item in slices.sliced(found)]
+        rows = [self._request_row(item) for item in found]
         # The filter must not reveal the name of a host that the rows hide.
         rows = [row for row in rows if query.host in ("", row["host_id"])]
         sampled = bool(rows) and _is_sampling(found, self._now)
@@ -566,11 +553,13 @@ class View:
         traffic: dict[Key, Tally] = {}
         if value_of := _TRAFFIC_COLUMNS.get(query.sort.removeprefix("-")):
             traffic = await self._traffic(busiest)
-            rows = await slices.rank(
-                rows,
-                lambda row: value_of(traffic.get(key_of(row), _NO_TRAFFIC)),
-                descending=query.sort.startswith("-"),
-            )
+            sign = -1 if query.sort.startswith("-") else 1
+
+            def rank(row: T) -> float:
+                value = value_of(traffic.get(key_of(row), _NO_TRAFFIC))
+                return math.inf if value is None else sign * value
+
+            rows = sorted(rows, key=rank)
         elif query.sort in ("-app_id", "-host_id"):
             rows = rows[::-1]
         page = rows[query.offset : query.offset + query.limit]
@@ -618,7 +607,7 @@ class View:
 
     async def _traffic(self, query: messages.MinuteQuery) -> dict[Key, Tally]:
         """Return the rows of the last minute, summed over the gateways."""
-        return await _sum_rows(await self._query(messages.MINUTE, query))
+        return _sum_rows(await self._query(messages.MINUTE, query))
 
     def _coverage(self, *, past: bool = False) -> Json:
         if self._gateway:
@@ -637,10 +626,10 @@ class View:
         }
 
 
-async def _sum_rows(answers: Mapping[str, messages.Traffic]) -> dict[Key, Tally]:
+def _sum_rows(answers: Mapping[str, messages.Traffic]) -> dict[Key, Tally]:
     tallies: defaultdict[Key, Tally] = defaultdict(Tally)
     rows = (row for answer in answers.values() for row in answer.rows)
-    async for key, packed in slices.sliced(rows):
+    for key, packed in rows:
         tallies[key].add(Tally.unpack(packed))
     return tallies
 

@@ -11,7 +11,6 @@ from typing import Any, cast
 import pytest
 from aiohttp import ClientSession
 
-from smartgw.base import slices
 from smartgw.control.api.access import SIGN_OUT_PATH
 from smartgw.control.api.authentication import (
     CODE_SECONDS,
@@ -241,7 +240,7 @@ async def test_tables_list_problems_first(visitor: DashboardClient) -> None:
     counts = TrafficCounts()
     counts.count("shop", "shop-2", 500, 0.1)
     recorder = gateway.feature(TrafficFeature).recorder
-    await slices.run(recorder.add(counts, time.time()))
+    recorder.add(counts, time.time())
 
     async def query_table(kind: str, query: str = "") -> tuple[list[str], int, int]:
         path = f"/api/v3/{'traffic/apps' if kind == 'apps' else kind}?{query}"

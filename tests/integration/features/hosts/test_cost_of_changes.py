@@ -92,7 +92,7 @@ async def test_a_revocation_touches_one_host(tmp_path: Path) -> None:
         hosts.known.apply_tunneled(*hosts.dialed.changes())
         await hosts.siblings.tick()
         assert (lookup.call_count, served.call_count) == (1, 1)
-        taken = [host async for _, host in hosts.known.take_changed(changed)]
+        taken = [host for _, host in hosts.known.take_changed(changed)]
         assert [host and (host.host_id, host.reason) for host in taken] == [("h7", "not_enrolled")]
         assert not changed
 
@@ -184,7 +184,7 @@ def test_enrollments_equal_a_rebuild(seed: int) -> None:
 def group_list(sources: dict[str, UpstreamGroup]) -> GroupList:
     result = GroupList()
     for source, group in sources.items():
-        list(result.replace(source, group))
+        result.replace(source, group)
     return result
 
 
@@ -199,7 +199,7 @@ def test_upstream_groups_equal_a_rebuild(seed: int) -> None:
         sources[source] = UpstreamGroup(rng.choice(conditions), names=names)
         if rng.random() < 0.2:
             del sources[source]
-        list(incremental.replace(source, sources.get(source)))
+        incremental.replace(source, sources.get(source))
         assert incremental.groups == [
             UpstreamGroup(condition, names=chunk)
             for condition in conditions
@@ -215,5 +215,5 @@ def test_a_new_app_changes_few_upstream_groups(monkeypatch: pytest.MonkeyPatch) 
     listed = group_list({"h1": UpstreamGroup("healthy", names=names)})
     hashed = Mock(side_effect=groups._hash)
     monkeypatch.setattr(groups, "_hash", hashed)
-    list(listed.replace("h2", UpstreamGroup("healthy", names=("app-1500x",))))
+    listed.replace("h2", UpstreamGroup("healthy", names=("app-1500x",)))
     assert 0 < hashed.call_count < 20

@@ -2,7 +2,7 @@
 
 import asyncio
 
-from smartgw.base import pacing
+from smartgw.base import startup
 from tests.support.in_process.gateway import in_process_gateway
 from tests.support.processes.servers import WAIT_TIMEOUT
 from tests.support.samples.customers import Customer, add_customers, connect_hosts
@@ -13,7 +13,7 @@ CUSTOMERS = 30
 
 async def test_a_starting_gateway_knows_the_hosts_that_have_connected():
     served, waiting = Customer(0), Customer(1)
-    with pacing.starting():
+    with startup.starting():
         async with in_process_gateway({}) as gateway:
 
             async def state(customer):

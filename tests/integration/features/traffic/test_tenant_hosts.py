@@ -46,8 +46,8 @@ async def get() -> AsyncIterator[Get]:
         counts.count(app_id, host_id, 200, 0.01)
     counts.errors.update({("shop", "no_upstream"): 2, ("secret-app", "no_upstream"): 1})
     recorder = gateway.feature(TrafficFeature).recorder
-    list(recorder.add(counts, time.time() - 100))
-    list(recorder.add(TrafficCounts(), time.time()))
+    recorder.add(counts, time.time() - 100)
+    recorder.add(TrafficCounts(), time.time())
     headers = {"Authorization": f"Bearer {issuer.token(tenants=['acme'])}"}
     async with (
         serving(api.internal("localhost")) as address,

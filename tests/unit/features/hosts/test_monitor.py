@@ -70,7 +70,7 @@ def test_the_last_host_of_an_app_is_remembered_after_it_expires() -> None:
     monitor = HostMonitor("east", EventLog())
     monitor.apply_changes([host("h0")], [])
     monitor.apply_changes([], ["h0"])
-    list(monitor.forget_apps(expected=lambda app: True))
+    monitor.forget_apps(expected=lambda app: True)
     assert monitor.restart_advice(["shop"]) == (
         "The last host was h0 at 10.0.0.6:9000.",
         "On 10.0.0.6: start the host again. If you used --install: systemctl start smartgw-host@h0",
@@ -78,7 +78,7 @@ def test_the_last_host_of_an_app_is_remembered_after_it_expires() -> None:
     monitor.apply_changes([host("h0")], [])
     assert monitor.restart_advice(["shop"]) is None
     monitor.apply_changes([], ["h0"])
-    list(monitor.forget_apps(expected=lambda app: False))
+    monitor.forget_apps(expected=lambda app: False)
     assert monitor.restart_advice(["shop"]) is None
 
 

@@ -97,7 +97,7 @@ async def simulate(*traffic: Traffic) -> tuple[list[Gateway], str]:
             gateway.heard = [
                 Presence(item.report, item.seconds + 1, False) for item in gateway.heard
             ]
-            await gateway.outcomes.refresh(second)
+            gateway.outcomes.refresh(second)
             if second % 5 == 4:
                 gateways[1 - number].heard = [Presence(gateway.report(), 0, silent=False)]
         if (state := gateways[0].status().state.value) != states[-1]:
@@ -199,7 +199,7 @@ async def test_a_remote_gateway_is_believed_only_about_its_tenants() -> None:
     (remote, _), _ = await simulate(ERRORS)
     gateway = Gateway()
     gateway.heard = [Presence(remote.report(tenants=("guest",)), 0, silent=False)]
-    await gateway.outcomes.refresh(0)
+    gateway.outcomes.refresh(0)
     assert not gateway.outcomes.failing
 
 
@@ -225,7 +225,7 @@ async def test_a_single_failing_url_pages_nobody(paths: str, severity: str) -> N
     (gateway, _), _ = await simulate(ERRORS._replace(paths=paths, per_second=20), WORKS)
     failing = {"shop": gateway.status()}
     context: Any = SimpleNamespace(apps=SimpleNamespace(owner=lambda _: "east"))
-    (finding,) = await AppProblems(context, cast(Any, None)).findings({}, failing, {}, END)
+    (finding,) = AppProblems(context, cast(Any, None)).findings({}, failing, {}, END)
     assert (finding.severity or finding.type.severity) == severity
 
 

@@ -42,8 +42,8 @@ def app_problems(*, is_temporary: bool = False, advice: object = None) -> AppPro
     return AppProblems(context, hosts)
 
 
-async def while_down(problems: AppProblems, **down: Status) -> list[Finding]:
-    return await problems.findings(down, {}, down, NOW)
+def while_down(problems: AppProblems, **down: Status) -> list[Finding]:
+    return problems.findings(down, {}, down, NOW)
 
 
 def subjects(findings: list[Finding]) -> dict[str, Subject | None]:
@@ -57,90 +57,88 @@ def subjects(findings: list[Finding]) -> dict[str, Subject | None]:
 
 
 @pytest.mark.parametrize(("reason", "problems"), [("no_hosts", 0), ("app_unreachable", 1)])
-async def test_a_temporary_app_is_no_problem_once_its_host_is_gone(
-    reason: Any, problems: int
-) -> None:
+def test_a_temporary_app_is_no_problem_once_its_host_is_gone(reason: Any, problems: int) -> None:
     """Visitors keep requesting the app."""
     down = {"share": fault(reason, "share", where="", option="")}
-    assert len(await app_problems(is_temporary=True).findings(down, down, down, NOW)) == problems
+    assert len(app_problems(is_temporary=True).findings(down, down, down, NOW)) == problems
 
 
-async def test_a_problem_says_whether_reads_are_served() -> None:
+def test_a_problem_says_whether_reads_are_served() -> None:
     read_only = replace(UNREACHABLE, state=LiveState.READ_ONLY)
-    files, shop = await while_down(app_problems(), files=read_only, shop=UNREACHABLE)
+    files, shop = while_down(app_problems(), files=read_only, shop=UNREACHABLE)
     assert str(files.facts["effect"]).startswith("Writes to files fail.")
     assert str(shop.facts["effect"]).startswith("Requests to shop fail.")
 
 
-async def test_failing_apps_leave_room_for_other_problems() -> None:
+def test_failing_apps_leave_room_for_other_problems() -> None:
     down = dict.fromkeys(map(str, range(MAX_PROBLEMS)), UNREACHABLE)
-    *separate, rest = await while_down(app_problems(), **down)
+    *separate, rest = while_down(app_problems(), **down)
     assert len(separate) < MAX_PROBLEMS / 2
     assert len(separate) + len(rest.tenant_apps) == len(down)
 
 
-async def test_no_app_changes_its_problem_when_others_fail_or_recover() -> None:
+def test_no_app_changes_its_problem_when_others_fail_or_recover() -> None:
     problems = app_problems()
-    first = subjects(await while_down(problems, zoo=UNREACHABLE))
+    first = subjects(while_down(problems, zoo=UNREACHABLE))
     others = dict.fromkeys((f"app-{number:02}" for number in range(MAX_SEPARATE)), UNREACHABLE)
-    crowded = subjects(await while_down(problems, zoo=UNREACHABLE, **others))
+    crowded = subjects(while_down(problems, zoo=UNREACHABLE, **others))
     last = max(others)
     assert crowded[last] == Subject("apps", "east")
-    remaining = subjects(await while_down(problems, zoo=UNREACHABLE, **{last: UNREACHABLE}))
+    remaining = subjects(while_down(problems, zoo=UNREACHABLE, **{last: UNREACHABLE}))
     assert remaining == {"zoo": first["zoo"], last: crowded[last]}
-    assert await while_down(problems) == []
+    assert while_down(problems) == []
 
 
-async def test_a_new_reason_does_not_resolve_the_problem() -> None:
+def test_a_new_reason_does_not_resolve_the_problem() -> None:
     problems = app_problems()
     just_now = replace(OWNER_LOST, since=NOW)
-    assert not await while_down(problems, shop=just_now)
-    assert await while_down(problems, shop=UNREACHABLE)
-    assert await while_down(problems, shop=just_now)
+    assert not while_down(problems, shop=just_now)
+    assert while_down(problems, shop=UNREACHABLE)
+    assert while_down(problems, shop=just_now)
 
 
-async def test_an_app_that_goes_down_has_not_stopped_failing() -> None:
+def test_an_app_that_goes_down_has_not_stopped_failing() -> None:
     problems = app_problems()
-    await problems.findings({}, {"shop": FAILING}, {}, NOW)
-    findings = await while_down(problems, shop=UNREACHABLE)
+    problems.findings({}, {"shop": FAILING}, {}, NOW)
+    findings = while_down(problems, shop=UNREACHABLE)
     causes = {finding.type.id: finding.cause for finding in findings}
     shop = Subject(SubjectKind.APP, "shop")
     assert causes == {"app_down": None, "app_failing": ("app_down", shop)}
 
 
 @pytest.mark.parametrize(("seconds", "problems"), [(3, 0), (30, 1)])
-async def test_a_recovering_app_raises_no_new_problem(seconds: int, problems: int) -> None:
-    assert len(await app_problems().findings({}, {"shop": FAILING}, {}, seconds)) == problems
+def test_a_recovering_app_raises_no_new_problem(seconds: int, problems: int) -> None:
+    assert len(app_problems().findings({}, {"shop": FAILING}, {}, seconds)) == problems
 
 
-async def test_the_apps_of_one_lost_host_are_shown_together() -> None:
+def test_the_apps_of_one_lost_host_are_shown_together() -> None:
     no_hosts = fault("no_hosts", "shop", where="", option="")
     problems = app_problems(advice=("Host web-1 is gone.", "Start it."))
-    blog, shop = await while_down(problems, blog=no_hosts, shop=no_hosts)
+    blog, shop = while_down(problems, blog=no_hosts, shop=no_hosts)
     assert (blog.cause, shop.cause) == (None, ("app_down", blog.subject))
 
 
-async def test_a_lost_cluster_hides_no_unrelated_failure() -> None:
-    blog, shop = await while_down(app_problems(), blog=UNREACHABLE, shop=OWNER_LOST)
+def test_a_lost_cluster_hides_no_unrelated_failure() -> None:
+    blog, shop = while_down(app_problems(), blog=UNREACHABLE, shop=OWNER_LOST)
     assert (blog.cause, shop.cause) == (None, outage_key("west"))
 
 
-async def test_a_lost_owner_has_the_same_advice_as_the_lost_quorum() -> None:
+def test_a_lost_owner_has_the_same_advice_as_the_lost_quorum() -> None:
     down = {"shop": OWNER_LOST}
-    (finding,) = await app_problems().findings(down, down, down, NOW, TOO_FEW_SERVERS)
+    (finding,) = app_problems().findings(down, down, down, NOW, TOO_FEW_SERVERS)
     assert finding.facts["next"] == TOO_FEW_SERVERS.next
     assert finding.facts["effect"] == "Requests to shop fail."
 
 
-async def test_unchanged_apps_are_visited_only_until_their_problems_are_settled() -> None:
+def test_unchanged_apps_are_visited_only_until_their_problems_are_settled() -> None:
     problems, visits = app_problems(), []
     problems._context.apps.owner = visits.append
     down = {f"app-{n}": replace(UNREACHABLE, since=NOW) for n in range(MAX_SEPARATE + 10)}
-    assert await problems.findings(down, {}, down, NOW) == []
+    assert problems.findings(down, {}, down, NOW) == []
     for seconds in range(1, 40):
-        findings = await problems.findings(down, {}, down, NOW + seconds, is_unchanged=True)
+        findings = problems.findings(down, {}, down, NOW + seconds, is_unchanged=True)
     assert subjects(findings).keys() == down.keys()
     visits.clear()
-    assert await problems.findings(down, {}, down, NOW + 40, is_unchanged=True) == findings
+    assert problems.findings(down, {}, down, NOW + 40, is_unchanged=True) == findings
     assert not visits
-    assert await problems.findings({}, {}, {}, NOW + 41) == []
+    assert problems.findings({}, {}, {}, NOW + 41) == []

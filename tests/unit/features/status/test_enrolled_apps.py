@@ -16,7 +16,7 @@ UNUSED = EnrollmentToken("t1", digest_of("secret"), ("shop",), uses=2, expires=1
 USED = UNUSED.enroll("h1", KEY)
 
 
-async def test_an_app_is_expected_from_the_end_of_the_wait_until_its_last_host_is_revoked() -> None:
+def test_an_app_is_expected_from_the_end_of_the_wait_until_its_last_host_is_revoked() -> None:
     changed: list[str] = []
     apps = EnrolledApps(changed.append)
     state = ConfigState()
@@ -28,17 +28,17 @@ async def test_an_app_is_expected_from_the_end_of_the_wait_until_its_last_host_i
 
     store(token_key("t1"), USED)
     store(token_key("t2"), replace(UNUSED, token_id="t2", apps=("invited",)))
-    await apps.refresh(0)
-    await apps.refresh(CONNECT_SECONDS - 1)
+    apps.refresh(0)
+    apps.refresh(CONNECT_SECONDS - 1)
     assert not apps.expected
-    await apps.refresh(CONNECT_SECONDS)
+    apps.refresh(CONNECT_SECONDS)
     assert (apps.expected, changed) == ({"shop"}, ["shop"])
 
     store(token_key("t1"), replace(USED, last_used=5))
     store(enrollment_key("east", "h2"), Enrollment("h2", KEY, "east", ("shop", "blog-*")))
     store(token_key("t1"), USED.revoke(KEY))
-    await apps.refresh(100)
-    await apps.refresh(200)
+    apps.refresh(100)
+    apps.refresh(200)
     assert (apps.expected, changed) == ({"shop"}, ["shop"])
 
     store(enrollment_key("east", "h2"), None)
@@ -64,7 +64,7 @@ def test_an_app_that_has_lost_a_wildcard_host_is_down_until_the_host_is_revoked(
     assert apps.with_lost_hosts("blog-1", pending, down) == pending
 
 
-async def test_an_app_that_ran_before_a_restart_is_down_once_its_host_is_overdue() -> None:
+def test_an_app_that_ran_before_a_restart_is_down_once_its_host_is_overdue() -> None:
     changed: list[str] = []
     apps = EnrolledApps(changed.append)
     record = {enrollment_key("east", "h1"): Enrollment("h1", KEY, "east", ("blog-*",))}
@@ -77,10 +77,10 @@ async def test_an_app_that_ran_before_a_restart_is_down_once_its_host_is_overdue
     def down() -> list[str]:
         return [app for app in waiting if apps.with_lost_hosts(app, pending, pending) != pending]
 
-    await apps.find_lost_hosts(0, waiting.get)
-    await apps.find_lost_hosts(CONNECT_SECONDS - 1, waiting.get)
+    apps.find_lost_hosts(0, waiting.get)
+    apps.find_lost_hosts(CONNECT_SECONDS - 1, waiting.get)
     assert changed == down() == []
-    await apps.find_lost_hosts(CONNECT_SECONDS, waiting.get)
+    apps.find_lost_hosts(CONNECT_SECONDS, waiting.get)
     assert changed == down() == ["blog-1"]
 
 

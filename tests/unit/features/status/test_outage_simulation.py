@@ -65,7 +65,7 @@ def record(requests: Sequence[Request], faults: Sequence[Fault], end: int) -> Ga
             periods.observe(("shop", ""), "acme", *changes[second], now)
         if second in reports:
             counter.add("shop", "acme", reports[second], now, is_failing=periods.is_down("shop"))
-        for period in filter(None, periods.changes(now, counter.failed_at)):
+        for period in periods.changes(now, counter.failed_at):
             batch.outages[period.key] = period
     batch.intervals = counter.take()
     with closing(OutageStore(None)) as store:

@@ -88,7 +88,7 @@ class Story:
             self.now += 1
             if fails:
                 self._failed_at = self.now
-            for item in filter(None, self.periods.changes(self.now, lambda _: self._failed_at)):
+            for item in self.periods.changes(self.now, lambda _: self._failed_at):
                 self.stored[item.key] = item
                 self.writes += 1
         return self

@@ -9,7 +9,6 @@ from aiohttp.test_utils import make_mocked_request
 
 from smartgw.base.os import descriptors
 from smartgw.base.permissions import Permissions
-from smartgw.base.slices import top_rows
 from smartgw.control.api.access import Admission
 from smartgw.control.api.operations import Operation
 from smartgw.control.api.responses import ApiError
@@ -95,14 +94,11 @@ async def test_long_polls_leave_connections_for_others(monkeypatch: pytest.Monke
 
 
 @pytest.mark.parametrize(("expired", "scans"), [(0, 1), (3, 1), (30, 5)])
-async def test_key_writes_scan_again_only_while_old_keys_remain(
-    monkeypatch: pytest.MonkeyPatch, expired: int, scans: int
-) -> None:
-    scan = AsyncMock(side_effect=top_rows)
-    monkeypatch.setattr(keys, "top_rows", scan)
+async def test_key_writes_scan_again_only_while_old_keys_remain(expired: int, scans: int) -> None:
     store = store_with(*(ApiKey(f"{n:012}", "0" * 64, ("*",), revoked=1.0) for n in range(expired)))
+    store.state = Mock(wraps=store.state)
     api = keys.KeysApi(Mock(store=store))
     for _ in range(5):
         await api._purge_revoked(BY_GATEWAY)
-    assert scan.await_count == scans
+    assert store.state.find_keys.call_count == scans
     assert store.delete.await_count == min(expired, 20) * scans

@@ -26,7 +26,7 @@ class Traffic:
 
     def add(self, counts: TrafficCounts) -> list[Problem]:
         """Record counts and return the resulting problems."""
-        list(self.recorder.add(counts, self.now))
+        self.recorder.add(counts, self.now)
         self.detector.add(counts, self.now)
         return list(root_causes(self.detector.findings(self.now), GATEWAY))
 

@@ -14,7 +14,7 @@ def gateway_with(counts: TrafficCounts, *seconds_ago: int) -> Context:
     gateway = FakeGateway()
     make_fake_api(gateway)
     for seconds in seconds_ago:
-        list(gateway.feature(TrafficFeature).recorder.add(counts, time.time() - seconds))
+        gateway.feature(TrafficFeature).recorder.add(counts, time.time() - seconds)
     return cast(Context, gateway)
 
 

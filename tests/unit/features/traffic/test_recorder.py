@@ -30,7 +30,7 @@ def traffic(count: int, *, seconds: float = 0.01, app_id: str = "shop") -> Traff
 
 
 def record(recorder: Recorder, counts: TrafficCounts, now: float) -> None:
-    finish(recorder.add(counts, now))
+    recorder.add(counts, now)
 
 
 def steps(recorder: Recorder, key: SeriesKey, tier: int = 0) -> dict[int, Tally]:
@@ -74,11 +74,11 @@ def test_the_calls_to_a_deployment_are_kept_for_an_hour() -> None:
         assert spare.latency_ms(0.5) == pytest.approx(300, rel=0.2)
 
 
-def test_a_step_is_complete_while_it_moves_to_the_history() -> None:
+def test_a_step_is_complete_after_it_has_moved_to_the_history() -> None:
     recorder = Recorder("east/g1", lambda _: "acme")
     record(recorder, traffic(3), START)
-    for _ in recorder.add(traffic(0), START + 10):
-        assert requests(recorder, SHOP) == requests(recorder, ENTERED) == {0: 3}
+    recorder.add(traffic(0), START + 10)
+    assert requests(recorder, SHOP) == requests(recorder, ENTERED) == {0: 3}
 
 
 def test_the_last_minute_is_always_sixty_seconds() -> None:
@@ -126,7 +126,7 @@ def test_old_steps_expire_and_free_their_memory() -> None:
     record(recorder, traffic(0), START + 2 * 3600)
     assert [bool(requests(recorder, SHOP, tier)) for tier in range(3)] == [False, True, True]
     assert not any(map(recorder.minute.series, TallyTable))
-    finish(recorder.add(traffic(0), START + 8 * 86400))
+    recorder.add(traffic(0), START + 8 * 86400)
     assert recorder.history.size == 0
 
 
@@ -167,7 +167,7 @@ def test_a_tenant_with_many_apps_evicts_only_its_own_quietest() -> None:
     for number in range(100):
         history.add(("noisy", f"app-{number}"), START, Tally(10 + number))
     assert history.is_full
-    finish(history.trim(START + 10))
+    history.trim(START + 10)
     assert history.size <= 50_000
     for key in (SHOP, ("noisy", ""), ("noisy", "app-99")):
         assert list(history.records(key, 0))

@@ -266,6 +266,6 @@ async def test_a_report_that_is_cut_off_has_correct_sums() -> None:
     for caller in ("anna", "ben"):
         rows = [(UsageKey("chat", caller, model), UsageSums(calls=1)) for model in "bac"]
         usage.add("2027-01-31", UsageTable.of(rows))
-        await usage.trim()
-    assert [(row["model"], row["calls"]) async for row in usage.rows()] == [("a", 2), ("b", 2)]
+        usage.trim()
+    assert [(row["model"], row["calls"]) for row in usage.rows()] == [("a", 2), ("b", 2)]
     assert (usage.cut_after, usage.total["calls"]) == (("b",), 6)
