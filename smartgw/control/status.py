@@ -9,6 +9,7 @@ from dataclasses import fields
 from typing import Any
 
 from smartgw.base.build import native
+from smartgw.base.build.compiler import missing_prerequisite
 from smartgw.base.os.resources import has_memory_to_compile
 from smartgw.control.health.capacity import exhaustion_findings
 from smartgw.control.health.compiled import compilation_findings, is_build_running
@@ -73,6 +74,7 @@ class GatewayHealth:
             checkout=self._is_checkout,
             has_memory=self._has_memory_to_compile,
             platform=sys.platform,
+            missing_prerequisite=missing_prerequisite,
         )
         if python_changed():
             yield Finding(PYTHON_CHANGED, {"machines": f"gateway {context.settings.gateway}"})

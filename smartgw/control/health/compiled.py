@@ -2,7 +2,7 @@
 
 import os
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import replace
 from ipaddress import ip_address
@@ -17,6 +17,7 @@ from smartgw.settings.sections.listen import ListenConfig
 from smartgw.settings.values import split_host_port
 from smartgw.telemetry.problem import Finding
 
+_COMPILE_CHECKOUT: Final = "`./run smartgw compile` in the checkout"
 _COMPILING: Final = replace(
     NOT_COMPILED,
     message="{gateway} is compiling its data path in the background.",
@@ -42,6 +43,7 @@ def compilation_findings(
     checkout: bool,
     has_memory: bool,
     platform: str,
+    missing_prerequisite: Callable[[], str | None],
 ) -> Iterator[Finding]:
     """Yield a finding if the gateway is not compiled, unless it is only used for development.
 
@@ -54,6 +56,7 @@ def compilation_findings(
         checkout: Whether the gateway runs from a source checkout.
         has_memory: Whether the machine has enough memory for the build.
         platform: The value of `sys.platform`. Only Linux is supported in production.
+        missing_prerequisite: Returns what a build would lack on this machine, if anything.
     """
     if compiled or not has_memory or platform != "linux":
         return
@@ -65,8 +68,10 @@ def compilation_findings(
         return
     if disabled:
         fix = "Remove SMARTGW_NATIVE=off from the gateway's environment"
+    elif missing_prerequisite() is None:
+        fix = f"Run {_COMPILE_CHECKOUT if checkout else '`smartgw compile`'}"
     elif checkout:  # the supervisor compiles only releases
-        fix = f"Run `{build_tools_command()}`, and `./run smartgw compile` in the checkout"
+        fix = f"Run `{build_tools_command()}`, and {_COMPILE_CHECKOUT}"
     else:
         fix = f"Run `{build_tools_command()}` (in a manual setup, also `smartgw compile`)"
     yield Finding(NOT_COMPILED, {"fix": fix})

@@ -23,6 +23,7 @@ def problems(listen: dict[str, list[str]], **overrides: Any) -> list[Problem]:
         "checkout": True,
         "has_memory": True,
         "platform": "linux",
+        "missing_prerequisite": lambda: "no C compiler found",
     }
     findings = compilation_findings(ListenConfig.model_validate(listen), **state | overrides)
     return [render_finding(finding, Subject("gateway", "east/gw-1")) for finding in findings]
@@ -58,6 +59,13 @@ def test_the_fix_matches_the_cause() -> None:
     assert "smartgw compile" not in disabled.next
     assert "`./run smartgw compile` in the checkout" in missing.next
     assert "in a manual setup, also `smartgw compile`" in problems(PUBLIC, checkout=False)[0].next
+
+
+@pytest.mark.parametrize("checkout", [True, False])
+def test_installed_build_tools_are_not_asked_for(checkout: bool) -> None:
+    (problem,) = problems(PUBLIC, checkout=checkout, missing_prerequisite=lambda: None)
+    assert "gcc" not in problem.next
+    assert "smartgw compile" in problem.next
 
 
 def test_a_running_build_is_named_instead_of_the_compiler(
