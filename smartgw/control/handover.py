@@ -7,6 +7,8 @@ rate limit table, its host ids and the state of its features. Once started, the 
 sends `done` and drains. Both processes must run as the same user (SO_PEERCRED).
 """
 
+__lazy_modules__ = ()  # by the time of a handover, pip may have replaced the files
+
 import asyncio
 import contextlib
 import errno

@@ -9,9 +9,9 @@ ones. tests/integration/project/test_private_apis.py checks them.
 
 import asyncio
 import contextlib
+import importlib
 import secrets
 import socket
-import sys
 from asyncio import BaseTransport, Transport
 from collections import Counter
 from collections.abc import Awaitable, Callable
@@ -173,8 +173,8 @@ async def serve_on(
 _LIBRARY_CACHES = [
     function
     for module in ("aiohttp.helpers", "urllib.parse", "yarl._parse", "yarl._url")
-    for function in vars(sys.modules.get(module, object)).values()
-    if hasattr(function, "cache_clear")
+    for function in [*vars(importlib.import_module(module)).values()]
+    if hasattr(type(function), "cache_clear")
 ]
 
 

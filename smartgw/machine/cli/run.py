@@ -1,24 +1,23 @@
 """`smartgw run`: supervises the gateway, NATS and Valkey of this machine."""
 
 import argparse
+import asyncio
 import logging
 import signal
-lazy import asyncio
 
 from smartgw.client.output import print_error, print_result
 from smartgw.client.parser import Command, argument
+from smartgw.client.process import log_to_stderr
+from smartgw.features.gateways.local.directory import MachineDirectory
+from smartgw.features.gateways.local.status import explain_departure
 from smartgw.machine.cli.options import DIR, directory_from
-from smartgw_hosts.nats_client.preload import import_nats_without_websockets
-lazy from smartgw.client.process import log_to_stderr
-lazy from smartgw.features.gateways.local.directory import MachineDirectory
-lazy from smartgw.features.gateways.local.status import explain_departure
-lazy from smartgw.machine.ports import check_listen_ports
-lazy from smartgw.machine.supervisor import systemd
-lazy from smartgw.machine.supervisor.main import STEPS, Supervisor, load_machine
-lazy from smartgw.machine.supervisor.privileges import drop_privileges
-lazy from smartgw.machine.supervisor.processes import Process
-lazy from smartgw.machine.supervisor.start import check_config, check_servers
-lazy from smartgw.machine.supervisor.systemd import LEFT_EXIT_CODE, UNIT, install
+from smartgw.machine.ports import check_listen_ports
+from smartgw.machine.supervisor import systemd
+from smartgw.machine.supervisor.main import STEPS, Supervisor, load_machine
+from smartgw.machine.supervisor.privileges import drop_privileges
+from smartgw.machine.supervisor.processes import Process
+from smartgw.machine.supervisor.start import check_config, check_servers
+from smartgw.machine.supervisor.systemd import LEFT_EXIT_CODE, UNIT, install
 
 EXAMPLES = """\
 `smartgw init` and `smartgw join` start the supervisor for you, as smartgw.service if systemd is
@@ -41,7 +40,6 @@ examples:
 def run(args: argparse.Namespace) -> int:
     # A reload that arrives during startup must not kill the process, and has nothing to do yet.
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
-    import_nats_without_websockets()
     directory = directory_from(args)
     if args.action == "uninstall":
         return _uninstall(args, directory)

@@ -8,11 +8,11 @@ from importlib.util import find_spec
 from pathlib import Path
 
 from smartgw.base.build import native
+from smartgw.base.build.compiler import missing_prerequisite
 from smartgw.base.os import locks
 from smartgw.base.os.resources import has_memory_to_compile
 from smartgw.features.gateways.local.directory import MachineDirectory
 from smartgw.machine.supervisor.processes import Process
-lazy from smartgw.base.build.compiler import missing_prerequisite
 
 _log = logging.getLogger(__name__)
 

@@ -20,8 +20,8 @@ from smartgw.machine.ports import check_listen_ports
 from smartgw.machine.supervisor import integrity, systemd, upgrade
 from smartgw.machine.supervisor.privileges import drop_privileges
 from smartgw.machine.supervisor.services import smartgw_command
-lazy from smartgw.settings.load import ConfigError, load
-lazy from smartgw.settings.model import settings_model
+from smartgw.settings.load import ConfigError, load
+from smartgw.settings.model import settings_model
 
 START_SECONDS: Final = 120.0
 

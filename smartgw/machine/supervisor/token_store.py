@@ -13,8 +13,8 @@ from smartgw.client.errors import CommandError
 from smartgw.features.gateways.addresses import check_address
 from smartgw.features.gateways.local.directory import MachineDirectory
 from smartgw.features.gateways.local.keys import write_if_changed
+from smartgw_hosts.containers.kubernetes import client, credentials
 from smartgw_hosts.files import write_atomic
-lazy from smartgw_hosts.containers.kubernetes import client, credentials
 
 type Slot = Literal["agent", "gateway", "controller"]
 """The agents' token, a token for one more gateway, or the Kubernetes controller's API token.

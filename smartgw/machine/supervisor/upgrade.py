@@ -5,6 +5,8 @@ not become ready. The supervisor then executes the new version in place. It keep
 and its children, so the service manager notices nothing.
 """
 
+__lazy_modules__ = ()  # by the time of an upgrade, pip may have replaced the files
+
 import json
 import os
 import signal

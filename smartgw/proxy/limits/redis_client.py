@@ -5,22 +5,27 @@ module only if they use Sentinel or Redis Cluster.
 """
 
 import asyncio
+import importlib
 import logging
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
+
+lazy from redis import exceptions
+lazy from redis.asyncio import Connection, ConnectionPool, Redis
+lazy from redis.asyncio.retry import Retry
+lazy from redis.backoff import NoBackoff
+lazy from redis.cluster import parse_cluster_slots
+lazy from redis.crc import key_slot
 
 from smartgw.proxy.limits.redis_connection import MAX_REPLY_BYTES, StoreError, error_from_reply
 from smartgw.telemetry.counters import StoreFault
 from smartgw_hosts.imports import hidden_package
 
 # The package would load the OpenTelemetry SDK, which takes 2.4 MiB, for metrics that we don't use.
+# The imports above are lazy so that this comes first.
 with hidden_package("opentelemetry"):
-    from redis import exceptions
-    from redis.asyncio import Connection, ConnectionPool, Redis
-    from redis.asyncio.retry import Retry
-    from redis.backoff import NoBackoff
-    from redis.cluster import parse_cluster_slots
-    from redis.crc import key_slot
+    importlib.import_module("redis.observability.metrics")
+    importlib.import_module("redis.observability.providers")
 
 # The package's debug messages include the server's replies, which may quote a password or a key.
 logging.getLogger("redis").setLevel(logging.INFO)
@@ -75,6 +80,11 @@ class _DialedConnection(Connection):
         await super().disconnect(True, *args, **options)
 
 
+def _parse_slots(reply: Any, **options: Any) -> Any:
+    """Defer the import of the package's cluster client, which the supervisor never needs."""
+    return parse_cluster_slots(reply, **options)
+
+
 class RedisClient(Redis):
     """A client for one server. It connects on demand, and never repeats a command.
 
@@ -98,7 +108,7 @@ class RedisClient(Redis):
             driver_info=None,
         )
         super().__init__(connection_pool=pool)
-        self.set_response_callback("CLUSTER SLOTS", parse_cluster_slots)  # type: ignore[arg-type]
+        self.set_response_callback("CLUSTER SLOTS", _parse_slots)  # type: ignore[arg-type]
 
     async def __aexit__(self, *_: object) -> None:
         await self.aclose()

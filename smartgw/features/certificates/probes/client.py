@@ -69,12 +69,12 @@ async def probe_address(ticket: ProbeTicket, address: str) -> ProbeObservation:
 
 def _fits(der: bytes, hostname: str, now: float) -> bool:
     """Return whether a certificate covers a hostname and is within its validity period."""
-    # Imported lazily, because a gateway without HTTPS does not need the X.509 library.
     try:
         from smartgw_certs.checks import peek
+
+        certificate = peek(ssl.DER_cert_to_PEM_cert(der).encode())
     except ImportError:
         return True  # the standalone CLI lacks the library
-    certificate = peek(ssl.DER_cert_to_PEM_cert(der).encode())
     if certificate is None:
         return False
     return certificate.covers(hostname) and certificate.not_before <= now <= certificate.not_after

@@ -5,6 +5,8 @@ connections between machines. Only current machines of the same cluster are acce
 is closed while the cluster has no other machine.
 """
 
+__lazy_modules__ = ()  # the relay's thread must not wait for the disk
+
 import asyncio
 import contextlib
 import hashlib

@@ -1,5 +1,7 @@
 """The step that runs the machine's Valkey, and connects its gateway to the cluster's primary."""
 
+__lazy_modules__ = ()  # the relay's thread must not wait for the disk
+
 import asyncio
 import logging
 import time
