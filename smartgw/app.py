@@ -35,6 +35,7 @@ from smartgw.features.remote.feature import RemoteFeature
 from smartgw.features.rollouts.feature import RolloutsFeature
 from smartgw.features.rollouts.writes import count_rollouts, pending_changes
 from smartgw.features.sign_in.feature import SignInFeature, end_link_session, end_sessions_of
+from smartgw.features.sleep.feature import SleepFeature
 from smartgw.features.status.feature import StatusFeature
 from smartgw.features.status.outages.feature import OutagesFeature
 from smartgw.features.tenants.feature import StoredTenancy, TenantsFeature
@@ -71,6 +72,7 @@ FEATURES: Sequence[type[Feature]] = (
     UsageFeature,
     StatusFeature,
     OutagesFeature,
+    SleepFeature,
     GatewaysFeature,
     TrafficFeature,
     WebhooksFeature,
@@ -128,9 +130,11 @@ def create_features(context: Context) -> Features:
     # The optional features, which the core reaches only through hooks and `Extensions`.
     certificates = CertificatesFeature(context, dns)
     probes = ProbesFeature(context)
+    sleep = SleepFeature(context, tunnels)
     optional = (
         certificates,
         probes,
+        sleep,
         LabelsFeature(context, hosts, tunnels),
         RemoteFeature(context),
         MovesFeature(context),
@@ -139,7 +143,7 @@ def create_features(context: Context) -> Features:
         OutagesFeature(context),
         GatewaysFeature(context, hosts, tunnels, certificates),
         TrafficFeature(context, hosts, domains),
-        WebhooksFeature(context, usage.budget_events),
+        WebhooksFeature(context, sleep.events, usage.budget_events),
         DashboardFeature(context),
     )
 

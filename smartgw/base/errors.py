@@ -64,6 +64,8 @@ class Reason(StrEnum):
     APP_RETIRED = "app_retired"
     DOMAIN_PAUSED = "domain_paused"
     APP_MOVING = "app_moving"
+    APP_SLEEPING = "app_sleeping"
+    APP_STARTING = "app_starting"
     NOT_READY = "not_ready"
     NO_UPSTREAM = "no_upstream"
     UNRESOLVED_UPSTREAM = "unresolved_upstream"
@@ -447,6 +449,20 @@ ERROR_SPECS: dict[Reason, ErrorSpec] = {
         source=_INTERNAL,
         error="destination_unavailable",
         text="Writes are paused while this app moves to another cluster.",
+    ),
+    Reason.APP_SLEEPING: ErrorSpec(
+        status=503,
+        phrase="Service Unavailable",
+        source=_INTERNAL,
+        error="destination_unavailable",
+        text="This app is sleeping, and health checks do not wake it.",
+    ),
+    Reason.APP_STARTING: ErrorSpec(
+        status=503,
+        phrase="Service Unavailable",
+        source=_INTERNAL,
+        error="destination_unavailable",
+        text="This app was sleeping and is starting; try again in a moment.",
     ),
     Reason.APP_RETIRED: ErrorSpec(
         status=503,

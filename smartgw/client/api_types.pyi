@@ -105,6 +105,7 @@ class AppResource(TypedDict):
     moving_to: str | None
     unpinning: bool
     internal: bool
+    last_visited_at: str | None
     served: list[str]
     dry_run: NotRequired[bool]
     warnings: NotRequired[list[WriteWarning]]
@@ -1045,7 +1046,7 @@ class ListedOutage(TypedDict):
     end: str | None
     duration_seconds: float
     state: Literal["degraded", "read_only", "down"]
-    reason: Literal["ownership_pending", "ownership_incorrect", "ownership_failing", "ownership_lost", "domain_unmapped", "domain_paused", "domain_taken", "domain_expired", "domain_released", "removed", "no_address", "resolver_failed", "wrong_address", "stray_address", "unreachable", "cdn_redirect_loop", "cdn_strict", "cdn_origin_error", "cdn_host_header", "cdn_sni", "cdn_certificate", "certificate_pending", "certificate_missing", "certificate_expiring", "certificate_expired", "certificate_not_yet_valid", "certificate_unreadable", "certificate_untrusted", "tenant_suspended", "app_suspended", "app_retired", "app_internal", "app_moving", "not_registered", "rules_loading", "rules_unreadable", "policy_missing", "policy_rejected", "policy_unusable", "policy_bypassed", "no_hosts", "no_hosts_in_owner", "app_unreachable", "app_unhealthy", "hosts_drained", "hosts_unreachable", "no_matching_hosts", "some_hosts_down", "owner_unreachable", "owner_unlisted", "hosts_unknown", "upstream_missing", "upstream_unreachable", "deployment_down", "fixed_error", "requests_failing", "url_failing", "probe_pending", "status_unknown"] | Literal["gateway_stopped", "gateway_crashed", "gateway_stalled", "gateway_memory_full", "gateway_unreachable"]
+    reason: Literal["ownership_pending", "ownership_incorrect", "ownership_failing", "ownership_lost", "domain_unmapped", "domain_paused", "domain_taken", "domain_expired", "domain_released", "removed", "no_address", "resolver_failed", "wrong_address", "stray_address", "unreachable", "cdn_redirect_loop", "cdn_strict", "cdn_origin_error", "cdn_host_header", "cdn_sni", "cdn_certificate", "certificate_pending", "certificate_missing", "certificate_expiring", "certificate_expired", "certificate_not_yet_valid", "certificate_unreadable", "certificate_untrusted", "tenant_suspended", "app_suspended", "app_retired", "app_internal", "app_moving", "not_registered", "rules_loading", "rules_unreadable", "policy_missing", "policy_rejected", "policy_unusable", "policy_bypassed", "wake_failed", "no_hosts", "no_hosts_in_owner", "app_unreachable", "app_unhealthy", "hosts_drained", "hosts_unreachable", "no_matching_hosts", "some_hosts_down", "owner_unreachable", "owner_unlisted", "hosts_unknown", "upstream_missing", "upstream_unreachable", "deployment_down", "fixed_error", "requests_failing", "url_failing", "probe_pending", "status_unknown"] | Literal["gateway_stopped", "gateway_crashed", "gateway_stalled", "gateway_memory_full", "gateway_unreachable"]
     message: str
     failed_requests: int | None
     abandoned_requests: int | None
@@ -1096,7 +1097,7 @@ class ListenerResource(TypedDict):
     refused: NotRequired[list[RejectingGateway]]
     silent: NotRequired[list[str]]
 
-type LiveState = Literal["live", "degraded", "pending", "read_only", "down"]
+type LiveState = Literal["live", "sleeping", "degraded", "pending", "read_only", "down"]
 
 class LlmSpec(TypedDict):
     output: NotRequired[int | None]
@@ -1475,9 +1476,10 @@ class RouteExplanation(TypedDict):
     verdict: Verdict
     gateway: str | None
     cluster: str
-    outcome: Literal["served", "forwarded", "preflight", "api", "answered", "refused", "depends"]
+    outcome: Literal["served", "forwarded", "preflight", "api", "answered", "wakes", "refused", "depends"]
     depends_on: list[str]
     waits_for_host: NotRequired[bool]
+    wakes_app: NotRequired[bool]
     status: int | None
     reason: str | None
     detail: str
@@ -1591,7 +1593,7 @@ class StateDigest(TypedDict):
 class StatusView(TypedDict):
     live: bool
     state: LiveState
-    reason: Literal["ownership_pending", "ownership_incorrect", "ownership_failing", "ownership_lost", "domain_unmapped", "domain_paused", "domain_taken", "domain_expired", "domain_released", "removed", "no_address", "resolver_failed", "wrong_address", "stray_address", "unreachable", "cdn_redirect_loop", "cdn_strict", "cdn_origin_error", "cdn_host_header", "cdn_sni", "cdn_certificate", "certificate_pending", "certificate_missing", "certificate_expiring", "certificate_expired", "certificate_not_yet_valid", "certificate_unreadable", "certificate_untrusted", "tenant_suspended", "app_suspended", "app_retired", "app_internal", "app_moving", "not_registered", "rules_loading", "rules_unreadable", "policy_missing", "policy_rejected", "policy_unusable", "policy_bypassed", "no_hosts", "no_hosts_in_owner", "app_unreachable", "app_unhealthy", "hosts_drained", "hosts_unreachable", "no_matching_hosts", "some_hosts_down", "owner_unreachable", "owner_unlisted", "hosts_unknown", "upstream_missing", "upstream_unreachable", "deployment_down", "fixed_error", "requests_failing", "url_failing", "probe_pending", "status_unknown"] | None
+    reason: Literal["ownership_pending", "ownership_incorrect", "ownership_failing", "ownership_lost", "domain_unmapped", "domain_paused", "domain_taken", "domain_expired", "domain_released", "removed", "no_address", "resolver_failed", "wrong_address", "stray_address", "unreachable", "cdn_redirect_loop", "cdn_strict", "cdn_origin_error", "cdn_host_header", "cdn_sni", "cdn_certificate", "certificate_pending", "certificate_missing", "certificate_expiring", "certificate_expired", "certificate_not_yet_valid", "certificate_unreadable", "certificate_untrusted", "tenant_suspended", "app_suspended", "app_retired", "app_internal", "app_moving", "not_registered", "rules_loading", "rules_unreadable", "policy_missing", "policy_rejected", "policy_unusable", "policy_bypassed", "wake_failed", "no_hosts", "no_hosts_in_owner", "app_unreachable", "app_unhealthy", "hosts_drained", "hosts_unreachable", "no_matching_hosts", "some_hosts_down", "owner_unreachable", "owner_unlisted", "hosts_unknown", "upstream_missing", "upstream_unreachable", "deployment_down", "fixed_error", "requests_failing", "url_failing", "probe_pending", "status_unknown"] | None
     message: str
     next_step: str | None
     since: str

@@ -10,6 +10,7 @@ if TYPE_CHECKING:
     from smartgw.control.credential_use import CredentialUse
     from smartgw.control.extensions import Extensions
     from smartgw.control.staleness import StalenessWatcher
+    from smartgw.control.visits import Visits
 
 
 class Context(ApiServices):
@@ -20,6 +21,7 @@ class Context(ApiServices):
 
     credential_use: CredentialUse
     staleness: StalenessWatcher
+    visits: Visits
 
     # Available once all features have been created.
     api: Api

@@ -34,6 +34,7 @@ from smartgw.control.staleness import StalenessWatcher
 from smartgw.control.status import GatewayHealth
 from smartgw.control.sync.acks import AckTracker
 from smartgw.control.sync.applier import ChangeApplier
+from smartgw.control.visits import Visits
 from smartgw.control.workers.data_plane import create_data_plane
 from smartgw.proxy.auth.jwt import Caller, CredentialRefusal
 from smartgw.proxy.worker import topics
@@ -117,6 +118,7 @@ class Core(Context):
     def _create_basic_services(self, settings: Settings) -> None:
         """Create the services that the constructors of features can use."""
         self.credential_use = CredentialUse(self)
+        self.visits = Visits(self, installation=self)
         self.audit = Audit(
             settings.log.audit,
             settings.gateway,
@@ -258,6 +260,7 @@ class Core(Context):
         await self.shared.start()
         await self.staleness.start(self.tasks)
         self.credential_use.start()
+        self.visits.start()
         await self.data_plane.start()
         self.monitor.start()
         self.heartbeat.queries.start(self.api.relay.answer)
@@ -327,6 +330,7 @@ class Core(Context):
     async def stop(self) -> None:
         """Stop the remaining services. The API stops last, so that the status stays available."""
         await self.credential_use.stop()
+        await self.visits.stop()
         await self.shared.stop()
         await self.nats_client.stop()
         if self._has_plane:

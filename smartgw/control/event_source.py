@@ -5,7 +5,7 @@ reported. An event therefore cannot be lost in a crash, or be sent once by each 
 """
 
 from collections.abc import AsyncIterator, Callable, Mapping, Set
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 
@@ -48,6 +48,9 @@ class EventSource:
             result. By default, the value always changes.
         changes: Returns the subjects that may have changed since its last call, with None for those
             that are gone. If it returns None instead, as by default, `observe` runs again.
+        is_urgent: The events ask the receiver to act now. Only a subject's latest one is delivered,
+            and none once the subject is gone.
+        on_change: Callbacks that an urgent source calls, so that it is observed at once.
     """
 
     name: str
@@ -57,6 +60,8 @@ class EventSource:
     is_over: Callable[[str], bool] = lambda subject: True
     version: Callable[[], object] = object
     changes: Callable[[], Mapping[str, Observation | None] | None] = lambda: None
+    is_urgent: bool = False
+    on_change: list[Callable[[], None]] = field(default_factory=list, compare=False)
 
     @property
     def types(self) -> list[str]:

@@ -3,7 +3,7 @@
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from enum import StrEnum
+from enum import Enum, StrEnum, auto
 from functools import cached_property
 from itertools import chain
 from typing import Any, Final, Literal
@@ -35,14 +35,23 @@ class LiveState(StrEnum):
     """Whether requests reach an app.
 
     `degraded` is live but at risk. `pending` is still being set up, and has never been live. While
-    an app is `read_only`, its writes fail and other clusters serve its reads.
+    an app is `read_only`, its writes fail and other clusters serve its reads. An app that is
+    `sleeping` is live too: it has no host now, and a request wakes it.
     """
 
     LIVE = "live"
+    SLEEPING = "sleeping"
     DEGRADED = "degraded"
     PENDING = "pending"
     READ_ONLY = "read_only"
     DOWN = "down"
+
+
+class Wake(Enum):
+    """How the wake of a sleeping app is going."""
+
+    STARTING = auto()
+    FAILED = auto()
 
 
 class StatusView(Model):
@@ -51,7 +60,8 @@ class StatusView(Model):
     live: bool = Field(description="Whether a visitor's reads and writes reach the app.")
     state: LiveState = Field(examples=["down"])
     reason: StatusReason | None = Field(
-        examples=["certificate_expired"], description="The cause, or null if `state` is `live`."
+        examples=["certificate_expired"],
+        description="The cause, or null if `state` is `live` or `sleeping`.",
     )
     message: str = Field(examples=["The certificate has expired."])
     next_step: str | None = Field(examples=["Allow the CA in the domain's CAA records."])
@@ -79,7 +89,7 @@ class Status:
     """The status of an app or a hostname. Tenants see all of it.
 
     Attributes:
-        reason: A stable code for the cause, or None if the state is `LIVE`.
+        reason: A stable code for the cause, or None if the state is `LIVE` or `SLEEPING`.
         since: When the state began, in Unix seconds.
         standbys: The clusters that serve the reads of an app that is read-only.
         lost_cluster: The unreachable cluster that is the cause, if there is one.
@@ -98,7 +108,7 @@ class Status:
     @property
     def live(self) -> bool:
         """Whether a visitor's reads and writes reach the app."""
-        return self.state in (LiveState.LIVE, LiveState.DEGRADED)
+        return self.state in (LiveState.LIVE, LiveState.SLEEPING, LiveState.DEGRADED)
 
     @property
     def is_outage(self) -> bool:
@@ -193,6 +203,16 @@ class Statuses:
         """Return whether a cluster has a healthy host for an app, or the app needs no hosts."""
         return False
 
+    def healthy_clusters(self, app_id: str) -> set[str]:
+        """Return the clusters in which an app has a healthy host, as of their last reports."""
+        return set()
+
+    def watch_hosts(self, listener: Callable[[str], None]) -> None:
+        """Call `listener` with an app's ID whenever the condition of its hosts has changed."""
+
+    def note_wake(self, app_id: str, wake: Wake | None) -> None:
+        """Note how an app's wake is going, or that it is over."""
+
     def lost_apps(self, cluster: str) -> LostApps:
         """Return the apps that are down or read-only because a cluster is unreachable."""
         return LostApps()
@@ -205,12 +225,15 @@ class Statuses:
         """Return an entry for each app, of any tenant, whose requests avoid a host."""
         return ()
 
-    def resume_outages(self, starts: Mapping[str, float], have_run: Mapping[str, str]) -> None:
+    def resume_outages(
+        self, starts: Mapping[str, float], have_run: Mapping[str, str], since: float
+    ) -> None:
         """Continue with what this gateway knew before its restart.
 
         Args:
             starts: When the outage began of each app that was down, in Unix seconds.
             have_run: The tenant of each app that was past its setup.
+            since: The Unix time since which the gateway has been recording this.
         """
 
     def subscribe(self, listener: Callable[[Transition], None]) -> Callable[[], None]:

@@ -51,6 +51,15 @@ class AppLookup(Protocol):
     def avoids_bad_hosts(self, app_id: str) -> bool:
         """Return whether an app is registered, and has `avoid_bad_hosts` turned on."""
 
+    def changed_at(self, app_id: str) -> float | None:
+        """Return the Unix time of an app's last change, or None if it is not registered."""
+
+    def depends_on_visits(self, app_id: str) -> bool:
+        """Return whether an app sleeps or expires when nobody visits it."""
+
+    def may_sleep(self, app_id: str) -> bool:
+        """Return whether an app has an idle time, so that its hosts come and go."""
+
     def expects_hosts(self, app_id: str) -> bool:
         """Return whether an app is active, not temporary, and more than a host's default record."""
 

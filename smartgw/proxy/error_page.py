@@ -13,7 +13,7 @@ _MAX_MEDIA_TYPES, _MAX_PARAMETERS = 32, 8
 _QUALITY = re.compile(rb"(?:0(?:\.[0-9]{0,3})?|1(?:\.0{0,3})?)\Z")
 _HTML_TEMPLATE = """<!doctype html>
 <html lang="en"><head><meta charset="utf-8"><meta name="viewport" content="width=device-width">
-<title>{status} {phrase}</title><style>
+<title>{title}</title><style>
 body{{font:16px/1.5 system-ui,sans-serif;max-width:36rem;margin:15vh auto;padding:0 1.5rem;\
 color:#1c1e21;background:#fff}}
 h1{{font-size:1.4rem}}code,small{{color:#5a6068}}
@@ -52,6 +52,7 @@ _PAGES_BY_REASON = {
     ),
     Reason.APP_SUSPENDED: ("This site is currently unavailable.", _CONTACT_OWNER),
     Reason.DOMAIN_PAUSED: ("This site is currently unavailable.", _CONTACT_OWNER),
+    Reason.APP_STARTING: ("This site is starting.", "It will be ready in a moment."),
     Reason.APP_RETIRED: ("This site is no longer available.", _CONTACT_OWNER),
 }
 
@@ -66,7 +67,7 @@ def visitor_page(reason: Reason, request_id: str, retry_after: int) -> str:
     )
     return _HTML_TEMPLATE.format(
         status=spec.status,
-        phrase=spec.phrase,
+        title="Starting" if reason is Reason.APP_STARTING else f"{spec.status} {spec.phrase}",
         reason=reason.value,
         summary=summary,
         advice=f"Try again in {pluralize(retry_after, 'second')}." if retry_after else advice,

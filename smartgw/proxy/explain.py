@@ -24,6 +24,7 @@ from smartgw.proxy.plugins.plugin import Plugin
 from smartgw.proxy.proxy import Proxy
 from smartgw.proxy.sticky import explain_affinity
 from smartgw.proxy.targets import new_plan
+from smartgw.proxy.waiting import wakes_app
 from smartgw.proxy.write_fence import is_owned_write
 from smartgw.routing import cors
 from smartgw.routing.app_config import write_sticky
@@ -531,6 +532,12 @@ class Explanation:
         self._recorder.step("plan", ownership if view.peers else "single cluster")
         if not here and owner is None and self._expects_host(exchange, vhost):
             self._result["waits_for_host"] = True
+            if wakes_app(exchange):
+                self._result["wakes_app"] = True
+                self._recorder.step("wake", f"{vhost.app_id} has no host, and is asked to start")
+                if not attempts:
+                    self._result["outcome"] = "wakes"
+                    return
         if not attempts:
             detail = _ONLY_DEDICATED if vhost.dedicated else ""
             self._recorder.refuse("attempt", Reason.NO_UPSTREAM, detail)
@@ -547,6 +554,8 @@ class Explanation:
         deployed = exchange.deployed
         if vhost.external or (deployed is not None and not deployed.local):
             return False
+        if wakes_app(exchange):
+            return True
         deployment_id = "" if deployed is None else deployed.deployment_id
         restarts = self._proxy.targets.waiter.restarts
         is_restarting = restarts.would_expect_host(vhost, deployment_id, self._now)

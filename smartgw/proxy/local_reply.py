@@ -15,6 +15,7 @@ from smartgw.proxy.error_format import (
     prefers_html,
     proxy_status,
 )
+from smartgw.proxy.sleep import is_navigation
 from smartgw.routing import cors
 from smartgw.routing.app_config import DEFAULT_CONFIG
 from smartgw.routing.clusters import forward_status
@@ -114,6 +115,8 @@ def local_reply(exchange: Exchange, reason: Reason, detail: str) -> tuple[list[b
         pass  # Retry-After would invite the client to repeat a write that may have run
     elif answer.status == 503 or reason is Reason.SATURATED:
         lines.append(b"Retry-After: 1")
+        if reason is Reason.APP_STARTING and is_navigation(exchange):
+            lines.append(b"Refresh: 1")  # unlike a meta tag, this also reloads a custom error page
     elif wait:
         lines.append(b"Retry-After: %d" % wait)
         if wait > _MAX_SDK_WAIT and is_model_api(exchange):

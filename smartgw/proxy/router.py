@@ -816,6 +816,7 @@ class Router:
 
     def _fall_back_to_next_upstream(self, exchange: Exchange) -> None:
         self._counters.upstream_fallbacks += 1
+        self._waiter.wake(exchange)  # or the fallback would serve a sleeping app's requests forever
         self.leave_upstream(exchange)
 
     def leave_upstream(self, exchange: Exchange) -> None:
@@ -852,7 +853,7 @@ class Router:
             or not self._waiter.may_wait(exchange, reason)
             or not self.take_retry(exchange, failure, exchange.app_id)
         ):
-            self._handler.fail(exchange, reason, detail)
+            self._waiter.give_up(exchange, reason, detail)
             return
         # Go back to the destination whose host is restarting, and wait here or at that peer.
         self._chooser.end_attempt(exchange, outcome=None)

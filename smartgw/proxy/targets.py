@@ -25,6 +25,7 @@ from smartgw.proxy.chooser import Chooser
 from smartgw.proxy.forwarded_charges import charge_line
 from smartgw.proxy.router import Router
 from smartgw.proxy.selection import Selector, StickySelector, TargetSource
+from smartgw.proxy.sleep import OpenVisits
 from smartgw.proxy.waiting import POLL_SECONDS, RestartWaiter
 from smartgw.proxy.write_fence import WriteFence, is_owned_write, may_write
 from smartgw.routing.clusters.failover import Failover, RetryPlan
@@ -69,6 +70,7 @@ class Targets(TargetSource):
         chooser: chooses the destination of each attempt.
         waiter: holds the requests whose host is restarting, and the writes that `fence` stops.
         router: runs the attempts.
+        visits: the requests to the apps that sleep or expire.
         guards: applies the guards of a request's destination. `Filters` sets it.
     """
 
@@ -94,6 +96,7 @@ class Targets(TargetSource):
         self.answer_directly: Callable[[Exchange], bool] | None = None
         self.base_domains: tuple[bytes, ...] = ()
         self.fence = WriteFence(handler, self.pools.loop.time, self._hold)
+        self.visits = OpenVisits()
         self.sticky = StickySelector(self, pools)
         self.selectors = [Selector(self, pools), self.sticky]
         self.models = self.selectors[BALANCED]
@@ -165,6 +168,8 @@ class Targets(TargetSource):
             self._route_to(exchange, vhost)  # an app without rules is served by its own hosts
             return
         refusal = upstreams.prepare(exchange, routed)
+        if refusal is None and config.depends_on_visits:
+            self.visits.add(vhost.app_id, exchange)  # its route may lead elsewhere
         if refusal is not None:
             self._handler.fail(exchange, refusal)
         elif routed.answer is not None:
@@ -220,6 +225,8 @@ class Targets(TargetSource):
             return
         if not self.admit(exchange):
             return
+        if target.config.depends_on_visits:
+            self.visits.add(target.app_id, exchange)
         # Each request adds to its app's retry budget.
         self.chooser.failover.budget(target.app_id).count(exchange.started)
         routed_by_selector = self.selector(exchange).reroute(exchange, target)

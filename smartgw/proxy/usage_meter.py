@@ -23,7 +23,15 @@ from smartgw.transport.exchange import Exchange, PricedCall, Sent
 _AUTH_FAILURES: Final = frozenset(
     (Reason.UNAUTHORIZED, Reason.CREDENTIAL_EXPIRED, Reason.NOT_ALLOWED)
 )
-_SWITCHED_OFF: Final = frozenset((Reason.APP_SUSPENDED, Reason.APP_RETIRED, Reason.DOMAIN_PAUSED))
+_SWITCHED_OFF: Final = frozenset(
+    (
+        Reason.APP_SUSPENDED,
+        Reason.APP_RETIRED,
+        Reason.DOMAIN_PAUSED,
+        Reason.APP_SLEEPING,
+        Reason.APP_STARTING,
+    )
+)
 """These get a 503, but they are refusals, because nobody should pay for a site that is off."""
 _OFF_STATES: Final = frozenset((AppState.SUSPENDED, AppState.RETIRED))
 _REDIRECTS: Final = frozenset((Reason.HTTPS_REQUIRED, Reason.DOMAIN_REDIRECT))

@@ -1,6 +1,6 @@
 """Lets a request wait for a host that is restarting, busy or briefly silent, instead of failing it.
 
-A write waits in the same way while its app's owner is in doubt.
+A request waits in the same way while its app wakes, and a write while its app's owner is in doubt.
 
 A host is silent if its tunnels are open but have failed a liveness check. It is reconnecting if it
 has no tunnel but is expected to open one. These attributes of `Exchange` recur:
@@ -20,11 +20,12 @@ from smartgw.base.errors import Reason
 from smartgw.proxy import upstreams
 from smartgw.proxy.chooser import Chooser
 from smartgw.proxy.selection import TargetSource
+from smartgw.proxy.sleep import STARTING_PAGE_SECONDS, WakeQueue, is_health_check, is_navigation
 from smartgw.proxy.write_fence import WriteFence
 from smartgw.routing.clusters.failover import (
     AttemptOutcome,
 )
-from smartgw.routing.clusters.placement import BEHIND_DETAIL, MOVE_SECONDS
+from smartgw.routing.clusters.placement import ANYWHERE, BEHIND_DETAIL, MOVE_SECONDS, place
 from smartgw.routing.clusters.retries import (
     MAX_RESETS,
     OUTCOMES,
@@ -33,7 +34,13 @@ from smartgw.routing.restarts import Restarts
 from smartgw.telemetry.labels import TokenKind
 from smartgw.telemetry.traffic_counts import adjust_count
 from smartgw.transport import headers
-from smartgw.transport.exchange import PENDING_LIMIT, SAFE_METHODS, AttemptDestination, Exchange
+from smartgw.transport.exchange import (
+    PENDING_LIMIT,
+    SAFE_METHODS,
+    AttemptDestination,
+    Exchange,
+    Sent,
+)
 from smartgw.transport.exchange_handler import ExchangeHandler
 from smartgw.transport.upstream.host_pool import HostPool
 from smartgw.transport.upstream.pools import Pools
@@ -45,6 +52,11 @@ PEER_SLACK: Final = 0.05
 """A peer has its own clock, so it may report the deadline this many seconds early."""
 _POLL_BACKOFF: Final = 0.1
 """The pause between two polls for a host, as a fraction of the time that the request has waited."""
+_WAKE_POLL_SECONDS: Final = 0.25
+"""The limit on that backoff while an app wakes."""
+_SEEK_SECONDS: Final = 0.5
+"""How often a request asks the other clusters for an app that may wake in any of them."""
+_NOT_WOKEN: Final = "the app was asked to start, and has not started in time"
 _CROWD: Final = 2_000
 """With this many waiting requests, each request of a tenant polls only once per second."""
 _CATCH_UP_SECONDS: Final = 0.5
@@ -67,6 +79,7 @@ class RestartWaiter:
 
     Attributes:
         restarts: knows which hosts should be back soon.
+        wakes: has the requests that wait for a sleeping app.
     """
 
     def __init__(
@@ -84,6 +97,7 @@ class RestartWaiter:
         self._pools = pools
         self._loop = pools.loop
         self.restarts = Restarts()
+        self.wakes = WakeQueue()
         self._waiting_by_tenant: dict[str, int] = {}
 
     def set_timeout(self, seconds: float) -> None:
@@ -138,12 +152,40 @@ class RestartWaiter:
         """
         attempts = exchange.track_attempts()
         now = self._loop.time()
+        if self.wake(exchange) and not self._takes_place(exchange, now):
+            has_failed = exchange.app_id in self.wakes.failed
+            self.give_up(exchange, Reason.NO_UPSTREAM if has_failed else Reason.APP_STARTING, "")
+            return
         if attempts.waiting_since is None:
             attempts.waiting_since = now
             self._handler.counters.restart_waits += 1
         delay = self._poll_delay(exchange, now)
         adjust_count(self._waiting_by_tenant, exchange.tenant, 1)
         self._loop.call_later(delay, self._handler.run, exchange, self._poll, resume)
+
+    def wake(self, exchange: Exchange) -> bool:
+        """Ask for the app of a request without a host to be started. Return False if it cannot."""
+        if not wakes_app(exchange) or exchange.track_attempts().waits_for_owner:
+            return False
+        self.wakes.want(exchange.app_id, self._loop.time())
+        return True
+
+    def give_up(self, exchange: Exchange, reason: Reason, detail: str) -> None:
+        """Fail a request that will not wait, and say so if that is because its app sleeps."""
+        # A sender needs the plain reason to decide whether to try elsewhere.
+        is_for_client = exchange.forward_token is None and exchange.sent is Sent.NONE
+        if is_for_client and reason in _RESTART_REASONS and _may_sleep(exchange):
+            if is_health_check(exchange) and exchange.app_id not in self.wakes.failed:
+                reason = Reason.APP_SLEEPING
+            elif reason is Reason.NO_UPSTREAM:
+                detail = detail or _NOT_WOKEN
+        self._handler.fail(exchange, reason, detail)
+
+    def _takes_place(self, exchange: Exchange, now: float) -> bool:
+        """Queue a request for a waking app, unless the queue is full or a browser needs a page."""
+        if _waited(exchange, now) >= STARTING_PAGE_SECONDS and is_navigation(exchange):
+            return False
+        return self.wakes.enter(exchange)
 
     def wait_for_owner(self, exchange: Exchange) -> None:
         """Route an unsent write again once its app's owner is certain, or fail it in the end."""
@@ -179,6 +221,10 @@ class RestartWaiter:
     def _poll(self, exchange: Exchange, resume: Callable[[Exchange], None]) -> None:
         """Check on a waiting request: fail it, forward it, resume it or keep it waiting."""
         adjust_count(self._waiting_by_tenant, exchange.tenant, -1)
+        is_waking = self.wakes.leave(exchange)
+        if is_waking and not exchange.stopped:
+            # The wait can be long, so the client may have left, or lost its credential.
+            self._handler.readmit(exchange)
         if exchange.stopped:
             return
         target = self._targets.refresh(exchange)
@@ -202,6 +248,9 @@ class RestartWaiter:
         elif self._chooser.has_usable_host(exchange) or not self._expects_host(exchange):
             # If no host is expected anymore, the resumed request fails in the usual way.
             resume(exchange)
+        elif is_waking and _seeks_hosts(exchange):
+            exchange.track_attempts().plan = None  # a new plan tries every cluster again
+            resume(exchange)
         else:
             self.wait(exchange, resume)
 
@@ -210,6 +259,9 @@ class RestartWaiter:
         # A write that backed off could sleep from the end of one move into the next move.
         backs_off = not exchange.track_attempts().waits_for_owner
         backoff_delay = _POLL_BACKOFF * _waited(exchange, now) if backs_off else 0.0
+        if backs_off and _may_sleep(exchange):
+            is_seeking = _seeks_hosts(exchange)
+            backoff_delay = _SEEK_SECONDS if is_seeking else min(backoff_delay, _WAKE_POLL_SECONDS)
         waiting = self._waiting_by_tenant.get(exchange.tenant, 0)
         crowd_delay = min(1.0, waiting / _CROWD)  # grows with the tenant's queue, up to a second
         return max(POLL_SECONDS, backoff_delay, crowd_delay)
@@ -225,6 +277,8 @@ class RestartWaiter:
         now = self._loop.time()
         if not self._polls_before_deadline(exchange, now):
             return False  # the client should learn that there is no host, and not just time out
+        if _may_sleep(exchange):
+            return not is_health_check(exchange)
         deployment_id = "" if deployed is None else deployed.deployment_id
         forwarded = exchange.forward_token is not None
         restarting = self.restarts.expects_host(target, deployment_id, now, forwarded=forwarded)
@@ -235,6 +289,27 @@ class RestartWaiter:
         # A host that is still in the routing table may only be waiting for its tunnel.
         pools = [self._pools.pool_for(host) for host in target.hosts]
         return any([pool.is_reconnecting() or pool.is_silent() for pool in pools])
+
+
+def wakes_app(exchange: Exchange) -> bool:
+    """Return whether a request that finds no host asks for its app to be started."""
+    return _may_sleep(exchange) and not is_health_check(exchange)
+
+
+def _may_sleep(exchange: Exchange) -> bool:
+    """Return whether a lack of hosts means that the app sleeps. A drain is an operator's choice."""
+    target = exchange.target
+    if target is None or target.config.sleep_after is None or target.external:
+        return False
+    return bool(target.hosts) or not target.drained
+
+
+def _seeks_hosts(exchange: Exchange) -> bool:
+    """Return whether a request's app has no owner, so that any cluster's host could serve it."""
+    target, view = exchange.target, exchange.view
+    if target is None or view is None or not view.peers or exchange.forward_token is not None:
+        return False
+    return place(view, target.app_id, target.config, is_write=False) is ANYWHERE
 
 
 def _waited(exchange: Exchange, now: float) -> float:

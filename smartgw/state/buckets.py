@@ -30,8 +30,8 @@ class BucketKind(Enum):
     # Besides usage (`features/usage/service.py`), this holds whatever else has to expire or is
     # written too often for the state:
     #   former.*            the deletions of tenants (`features/tenants/former.py`)
-    #   used.*              the last use of each credential (`control/credential_use.py`)
-    #   claimed.CODE        the single-use codes that are used up (the same module)
+    #   used.*              the last use of each credential and app (`control/last_uses.py`)
+    #   claimed.CODE        the single-use codes that are used up (`control/credential_use.py`)
     #   claimed.change.*    the change history (`features/changes/stored_history.py`)
     #   claimed.request-*   idempotency keys (`control/api/idempotency_store.py`)
     USAGE = ("-usage", 1, 400 * 86_400, "claimed", True)

@@ -102,6 +102,8 @@ _REASONS: Final = {
         Reason.APP_SUSPENDED,
         Reason.APP_RETIRED,
         Reason.APP_MOVING,
+        Reason.APP_SLEEPING,
+        Reason.APP_STARTING,
         Reason.DOMAIN_PAUSED,
     ),
     RequestOutcome.NOT_READY: (

@@ -49,6 +49,7 @@ AppReason = Literal[
     "policy_rejected",
     "policy_unusable",
     "policy_bypassed",
+    "wake_failed",
     "no_hosts",
     "no_hosts_in_owner",
     "app_unreachable",

@@ -95,6 +95,7 @@ class TrafficCounts:
         quotas: The rows that each tenant holds, by table name.
         received: The part of each row of `hosts` that other clusters forwarded to this gateway.
         outcomes: What this gateway's own clients got, by app id.
+        visited: The apps that sleep or expire, and have had an open request.
     """
 
     hosts: dict[tuple[str, str], HostCounts] = field(default_factory=dict)
@@ -114,6 +115,7 @@ class TrafficCounts:
     deployments: dict[tuple[str, str, str], HostCounts] = field(default_factory=dict)
     usage: list[MeteredUsage] = field(default_factory=list)
     outcomes: dict[str, Outcomes] = field(default_factory=dict)
+    visited: set[str] = field(default_factory=set)
 
     def count(
         self,
@@ -215,6 +217,7 @@ class TrafficCounts:
         for call, numbers in other.calls.items():
             self.count_call(call, numbers)
         self.usage += other.usage
+        self.visited |= other.visited
         for labels, histograms in other.models.items():
             self.model_histograms(labels).add(histograms)
         for deployment, counts in other.deployments.items():

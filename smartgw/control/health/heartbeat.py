@@ -58,12 +58,28 @@ MAX_FAILING_APPS: Final = 32
 MAX_AVOIDED: Final = 32
 MAX_UNUSED_HOSTNAMES: Final = 50
 MAX_NAME_LENGTH: Final = 256
+_MAX_AGES_BYTES: Final = 6_000
 
 Line = Annotated[str, Field(max_length=1000)]
 Name = Annotated[str, Field(max_length=MAX_NAME_LENGTH)]
 Count = Annotated[int, Field(ge=0, lt=1 << 53)]
 UnixTime = Annotated[float, Field(ge=0, lt=253_402_300_800)]
 """Unix seconds, limited to years that `datetime` can represent."""
+Age = Annotated[float, Field(ge=0, lt=1e10)]
+"""Seconds before a message was sent, which do not depend on the sender's clock."""
+Ages = Annotated[dict[Name, Age], Field(max_length=1000)]
+
+
+def first_ages(ages: Iterable[tuple[str, float]]) -> dict[str, float]:
+    """Return as many apps and ages as fit in their share of a report."""
+    kept: dict[str, float] = {}
+    size = 0
+    for app_id, age in ages:
+        kept[app_id] = round(age, 1)
+        size += len(app_id.encode()) + len(f'"":{kept[app_id]},')
+        if size > _MAX_AGES_BYTES:
+            break
+    return kept
 
 
 def _with_valid_counts(outcomes: Outcomes) -> Outcomes:
@@ -255,6 +271,13 @@ class ReportedAvoidance(ReportModel):
     lasting: bool
 
 
+class ReportedVisits(ReportModel):
+    """The last visits of apps, of which none is missing from the last `complete_seconds`."""
+
+    ages: Ages = {}
+    complete_seconds: Age
+
+
 class GatewayReport(ReportModel):
     """A gateway's periodic report.
 
@@ -288,6 +311,8 @@ class GatewayReport(ReportModel):
         answers_queries: Other gateways can query the gateway over NATS.
         certificates: The revision up to which it has the certificate bucket, if it uses that.
         config_capacity: The bytes of memory that it has for the configuration, or 0 if unknown.
+        wanted: When its requests last waited for each sleeping app, if that was just now.
+        visits: Set by a remote gateway, which cannot be asked for them.
     """
 
     gateway: Name
@@ -325,6 +350,8 @@ class GatewayReport(ReportModel):
     answers_queries: bool = False
     certificates: Count | None = None
     config_capacity: Count = 0
+    wanted: Ages = {}
+    visits: ReportedVisits | None = None
 
     @property
     def name(self) -> str:
@@ -375,6 +402,8 @@ class GatewayReport(ReportModel):
             certificates=self.certificates,
             state=self.state and self.state.model_copy(update={"generation_offset": 0}),
             rollouts=self.rollouts,
+            wanted=self.wanted,
+            visits=self.visits,
         )
 
     def as_json(self) -> bytes:

@@ -24,6 +24,7 @@ from smartgw.features.apps.problems import (
 )
 from smartgw.features.apps.queries import (
     DISAGREEMENTS,
+    REASSIGNED,
     changed_apps,
     get_rules,
     linked_apps,
@@ -92,6 +93,7 @@ class AppsFeature(Feature):
             linked_apps(changed),
         )
         self._mistakes.note(changed)
+        self.context.visits.forget(changed.of(REASSIGNED))
         before, self._applied = self._applied, state
         restricted = None if before is None else restricted_apps(before, state, changed)
         self.context.staleness.record_change(changed, restricted)

@@ -175,6 +175,16 @@ class RegisteredApps:
     def avoids_bad_hosts(self, app_id: str) -> bool:
         return (app := self.get(app_id)) is not None and app.avoid_bad_hosts
 
+    def changed_at(self, app_id: str) -> float | None:
+        stored = self._context.state.stored(app_key(app_id))
+        return None if stored is None else stored.time
+
+    def depends_on_visits(self, app_id: str) -> bool:
+        return (app := self.get(app_id)) is not None and app.depends_on_visits
+
+    def may_sleep(self, app_id: str) -> bool:
+        return (app := self.get(app_id)) is not None and app.sleep_after is not None
+
     def expects_hosts(self, app_id: str) -> bool:
         is_permanent = self.is_active(app_id) and not self.is_temporary(app_id)
         return is_permanent and not is_unconfigured(self._context.state, app_id)

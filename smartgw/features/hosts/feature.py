@@ -238,10 +238,11 @@ class HostsFeature(Feature):
         await self.state.stop()
 
     def _may_stop(self, app_id: str) -> bool:
-        """Return whether an app is temporary, suspended or retired."""
+        """Return whether an app is temporary, suspended or retired, or may sleep."""
         reason = self.context.extensions.statuses.app(app_id).reason
         is_inactive = reason in ("tenant_suspended", "app_suspended", "app_retired")
-        return is_inactive or self.context.apps.is_temporary(app_id)
+        apps = self.context.apps
+        return is_inactive or apps.is_temporary(app_id) or apps.may_sleep(app_id)
 
     def findings(self) -> Iterable[Finding]:
         context = self.context

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from smartgw.control.context import Context
 from smartgw.control.extensions import Extensions
 from smartgw.control.feature import Feature
-from smartgw.control.live_status import AvoidedHost, LostApps, Status, Statuses, Transition
+from smartgw.control.live_status import AvoidedHost, LostApps, Status, Statuses, Transition, Wake
 from smartgw.features.certificates.feature import CertificatesFeature
 from smartgw.features.certificates.probes.feature import ProbesFeature
 from smartgw.features.domains.feature import DomainsFeature
@@ -93,6 +93,15 @@ class StatusFeature(Feature, Statuses):
     def has_standby(self, app_id: str, cluster: str) -> bool:
         return self.apps.has_standby(app_id, cluster)
 
+    def healthy_clusters(self, app_id: str) -> set[str]:
+        return self.apps.healthy_clusters(app_id)
+
+    def watch_hosts(self, listener: Callable[[str], None]) -> None:
+        self.apps.on_hosts.append(listener)
+
+    def note_wake(self, app_id: str, wake: Wake | None) -> None:
+        self.apps.note_wake(app_id, wake)
+
     def lost_apps(self, cluster: str) -> LostApps:
         return self.apps.lost.get(cluster) or LostApps()
 
@@ -102,8 +111,10 @@ class StatusFeature(Feature, Statuses):
     def avoided_at_host(self, cluster: str, host_id: str) -> Sequence[AvoidedHost]:
         return self._avoided.by_host.get((cluster, host_id), ())
 
-    def resume_outages(self, starts: Mapping[str, float], have_run: Mapping[str, str]) -> None:
-        self.apps.resume_outages(starts, have_run)
+    def resume_outages(
+        self, starts: Mapping[str, float], have_run: Mapping[str, str], since: float
+    ) -> None:
+        self.apps.resume_outages(starts, have_run, since)
 
     def subscribe(self, listener: Callable[[Transition], None]) -> Callable[[], None]:
         self._listeners.append(listener)

@@ -38,6 +38,7 @@ class Peer(Enum):
     HAS_HOST = auto()
     HAS_NO_HOST = auto()
     WAITS_FOR_HOST = auto()
+    WAKES_APP = auto()
     UNREACHABLE = auto()
     UNKNOWN = auto()
 
@@ -51,6 +52,8 @@ def peer_of(explanation: Explanation) -> Peer:
     """Return what a cluster's own explanation of a request says about its hosts."""
     if any(map(is_local, explanation["attempts"])):
         return Peer.HAS_HOST
+    if explanation.get("wakes_app"):
+        return Peer.WAKES_APP
     if explanation["attempts"] or explanation["reason"] == Reason.NO_UPSTREAM:
         return Peer.WAITS_FOR_HOST if explanation.get("waits_for_host") else Peer.HAS_NO_HOST
     return Peer.UNKNOWN
@@ -64,6 +67,8 @@ def verdict_of(explanation: Explanation, peers: Mapping[str, Peer], app: Status 
         app: The status of the app, if the request is for one.
     """
     match explanation["outcome"]:
+        case "wakes":
+            return _waking(app)
         case "refused" if explanation.get("waits_for_host"):
             return _waiting()
         case "refused":
@@ -79,7 +84,7 @@ def verdict_of(explanation: Explanation, peers: Mapping[str, Peer], app: Status 
             if status >= 400:
                 return Verdict(state="fails", message=message, status=status)
             return Verdict(state="ok", message=message)
-    verdict = _delivery(explanation, peers) if explanation["attempts"] else None
+    verdict = _delivery(explanation, peers, app) if explanation["attempts"] else None
     if verdict is not None and verdict.state == "ok" and app is not None and _is_failing(app):
         message = f"{verdict.message} {app.message}"
         verdict = Verdict(state="at_risk", message=message, cluster=verdict.cluster)
@@ -93,7 +98,7 @@ def _is_failing(app: Status) -> bool:
     return app.is_outage or app.reason == "requests_failing"
 
 
-def _delivery(explanation: Explanation, peers: Mapping[str, Peer]) -> Verdict:
+def _delivery(explanation: Explanation, peers: Mapping[str, Peer], app: Status | None) -> Verdict:
     """Follow the attempts until one reaches a host."""
     obstacles: list[str] = []
     failure = Reason.NO_UPSTREAM
@@ -118,6 +123,9 @@ def _delivery(explanation: Explanation, peers: Mapping[str, Peer]) -> Verdict:
             obstacles.append(f"Cluster {cluster} is unreachable.")
         elif attempt["role"] == "owner" or len(explanation["attempts"]) == 1:
             obstacles.append(f"Cluster {cluster} has no healthy host for this request.")
+    wakes = explanation.get("wakes_app") or Peer.WAKES_APP in peers.values()
+    if wakes and failure is Reason.NO_UPSTREAM:
+        return _waking(app)
     waits = explanation.get("waits_for_host") or Peer.WAITS_FOR_HOST in peers.values()
     if waits and failure is Reason.NO_UPSTREAM:
         return _waiting()
@@ -132,6 +140,14 @@ def _doubt(attempt: Mapping[str, Any]) -> str:
     if hosts and all(host["suspect"] or host.get("failing") or host.get("error") for host in hosts):
         return "Recent requests to each of its hosts have failed."
     return ""
+
+
+def _waking(app: Status | None) -> Verdict:
+    if app is not None and app.reason == "wake_failed":
+        message = f"{app.message} The request asks again, and waits."
+        return _waiting().model_copy(update={"message": message})
+    message = "The app is sleeping. The request wakes it, and waits until it has started."
+    return Verdict(state="ok", message=message)
 
 
 def _waiting() -> Verdict:

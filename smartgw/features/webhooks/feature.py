@@ -21,7 +21,7 @@ class WebhooksFeature(Feature):
 
     problems = (WEBHOOK_FAILING,)
     api_tags = (
-        Tag("webhooks", "Endpoints that receive events about domains, budgets and problems."),
+        Tag("webhooks", "Endpoints that receive events about apps, domains, budgets and problems."),
     )
     path_parameters = (
         PathParameter("webhook_id", "The ID of a webhook.", example="wh_5f0c1e2d3b4a5968"),

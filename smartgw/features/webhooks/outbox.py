@@ -96,6 +96,11 @@ class Outbox:
         old = self._entries.get((source.name, seen.subject))
         has_changed = old is None or (old.state, old.reason) != (seen.state, seen.reason)
         events = () if old is None else old.events
+        if source.is_urgent and has_changed and events:
+            assert old is not None
+            events = ()  # they are outdated, and their retries would delay the new one
+            self._unschedule((source.name, seen.subject))
+            self._remember(old.model_copy(update={"events": events}))
         types = (f"{source.name}.{state}" for state in (seen.state, seen.broader_state) if state)
         event_type = next(filter(self._wants, types), None)
         if has_changed and event_type is not None:

@@ -22,12 +22,14 @@ from smartgw.state.lease import LEASE_TTL_SECONDS, LeaderLease
 from smartgw.state.store import JetStreamStore
 from smartgw.telemetry.problem import Finding, Severity, Subject
 from smartgw_hosts.nats_client.client import NatsUnavailable
-from smartgw_hosts.tasks import Tasks
+from smartgw_hosts.tasks import Tasks, wait_at_most
 
 _TICK_SECONDS: Final = 1.0
 _PAUSE_FACTOR: Final = 20.0
 _MAX_PAUSE_SECONDS: Final = 10.0
 """The pause after observing is `_PAUSE_FACTOR` times its CPU time, up to this many seconds."""
+_URGENT_PAUSE_SECONDS: Final = 0.02
+"""The shortest pause after observing an urgent source."""
 _PROBLEM_SECONDS: Final = 30.0
 """How long a failure lasts before it is reported as a problem."""
 
@@ -79,6 +81,11 @@ class Dispatcher:
         """For each job that cannot use NATS, the Unix time of its first error, and the last one."""
         self._led_until = 0.0
         """The monotonic time at which this gateway last stopped leading."""
+        self._urgent_change = asyncio.Event()
+        self._has_news: dict[str, asyncio.Event] = {}
+        """By webhook ID. Ends the pause of an outbox."""
+        for source in sources:
+            source.on_change.append(self._urgent_change.set)
 
     async def run(self) -> None:
         """Return once there are no webhooks, and their queues have been deleted."""
@@ -144,7 +151,9 @@ class Dispatcher:
             while self._served or self._store.state.listed(WEBHOOKS.prefix):
                 webhooks = list(self._store.state.listed_records(WEBHOOKS.prefix, Webhook))
                 started = time.thread_time()
-                self._snapshots = await self._observe(webhooks)
+                before = self._snapshots
+                self._snapshots = await self._observe(webhooks, self._sources)
+                self._announce(webhooks, before)
                 pause = min(_PAUSE_FACTOR * (time.thread_time() - started), _MAX_PAUSE_SECONDS)
                 for webhook in webhooks:
                     self._start(webhook.id)
@@ -152,15 +161,44 @@ class Dispatcher:
                 loaded = {webhook.id for webhook in self._outboxes}
                 if all(webhook.id in loaded for webhook in webhooks):
                     self._errors.pop("resume", None)
-                await asyncio.sleep(max(_TICK_SECONDS, pause))
+                await self._observe_urgent(time.monotonic() + max(_TICK_SECONDS, pause))
         finally:
             self._snapshots = {}
             self._versions = {}
             await self._deliveries.stop()
 
-    async def _observe(self, webhooks: list[Webhook]) -> dict[str | None, _Snapshot]:
+    async def _observe_urgent(self, until: float) -> None:
+        """Pause until a monotonic time, but pass on the changes of urgent sources at once."""
+        urgent = [source for source in self._sources if source.is_urgent]
+        while (seconds := until - time.monotonic()) > 0:
+            await wait_at_most(self._urgent_change, seconds)
+            if not self._urgent_change.is_set():
+                return
+            self._urgent_change.clear()
+            started = time.thread_time()
+            webhooks = list(self._store.state.listed_records(WEBHOOKS.prefix, Webhook))
+            before = self._snapshots
+            observed = await self._observe(webhooks, urgent)
+            self._snapshots = before | {
+                tenant: before.get(tenant, {}) | snapshot for tenant, snapshot in observed.items()
+            }
+            self._announce(webhooks, before)
+            pause = min(_PAUSE_FACTOR * (time.thread_time() - started), _TICK_SECONDS)
+            await asyncio.sleep(max(_URGENT_PAUSE_SECONDS, pause))
+
+    def _announce(self, webhooks: list[Webhook], before: Mapping[str | None, _Snapshot]) -> None:
+        """End the pause of each outbox for which an urgent source has changed."""
+        for webhook in webhooks:
+            old, new = before.get(webhook.tenant, {}), self._snapshots.get(webhook.tenant, {})
+            changed = (source for source in new if new[source] is not old.get(source))
+            if webhook.id in self._has_news and any(source.is_urgent for source in changed):
+                self._has_news[webhook.id].set()
+
+    async def _observe(
+        self, webhooks: list[Webhook], sources: Sequence[EventSource]
+    ) -> dict[str | None, _Snapshot]:
         snapshots: dict[str | None, _Snapshot] = defaultdict(dict)
-        for source in self._sources:
+        for source in sources:
             types = source.types
             audiences = {hook.tenant for hook in webhooks if any(map(hook.wants, types))}
             version = source.version(), audiences
@@ -202,17 +240,20 @@ class Dispatcher:
             outbox = Outbox(queue, webhook.wants, partial(self._sender.send, webhook_id))
             await outbox.load()
             self._outboxes[webhook] = outbox
+            self._has_news[webhook_id] = asyncio.Event()
             try:
                 await self._run_outbox(webhook, outbox)
             finally:
-                del self._outboxes[webhook]
+                del self._outboxes[webhook], self._has_news[webhook_id]
                 self._sender.forget(webhook_id)
         if key not in self._store.state.records:
             await queue.clear()
 
     async def _run_outbox(self, webhook: Webhook, outbox: Outbox) -> None:
         reconciled: _Snapshot = {}
+        has_news = self._has_news[webhook.id]
         while self._lease.held and webhook.key in self._store.state.records:
+            has_news.clear()
             for source, observed in self._snapshots.get(webhook.tenant, {}).items():
                 if observed is not reconciled.get(source) and any(map(webhook.wants, source.types)):
                     reconciled[source] = observed
@@ -222,10 +263,12 @@ class Dispatcher:
             has_more = True
             while has_more and self._lease.held and time.monotonic() < until:
                 has_more = await outbox.deliver(time.time())
+                if has_news.is_set():
+                    break
             await outbox.store_summary()
             self._errors.pop(webhook.id, None)
             if not has_more:
-                await asyncio.sleep(_TICK_SECONDS)
+                await wait_at_most(has_news, _TICK_SECONDS)
 
     def findings(self, now: float) -> Iterator[Finding]:
         """Yield at most three findings, however many webhooks fail. `now` is in Unix seconds."""

@@ -49,7 +49,7 @@ class DomainEvents:
         self._withheld_until = math.inf
         self.source = EventSource(
             name="domain",
-            states=(*(state.value for state in LiveState), READY_TO_SWITCH),
+            states=(*(s.value for s in LiveState if s is not LiveState.SLEEPING), READY_TO_SWITCH),
             final_state="deleted",
             observe=self._observe,
             version=self._version,
@@ -183,7 +183,8 @@ class ProblemEvents:
             return False
         if not self._context.apps.is_active(app_id):
             return True
-        return self._context.extensions.statuses.app(app_id).state is LiveState.LIVE
+        state = self._context.extensions.statuses.app(app_id).state
+        return state in (LiveState.LIVE, LiveState.SLEEPING)
 
     async def _observe(self, audiences: Set[str | None]) -> AsyncIterator[Observation]:
         """Yield the active problems that each audience may see."""

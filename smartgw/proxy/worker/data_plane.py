@@ -391,6 +391,7 @@ class LocalDataPlane:
         """Return the counts and the usage since the last call."""
         traffic = self.log.take_traffic()
         traffic.usage = self.proxy.usage.take(self.proxy.targets.snapshot)
+        traffic.visited = self.proxy.targets.visits.take()
         return traffic
 
     def faults(self) -> Iterator[Finding]:

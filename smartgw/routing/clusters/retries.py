@@ -138,6 +138,7 @@ OUTCOMES: Final = {
     Reason.APP_SUSPENDED: AttemptOutcome.SUSPENDED,
     Reason.APP_RETIRED: AttemptOutcome.SUSPENDED,
     Reason.APP_MOVING: AttemptOutcome.SUSPENDED,
+    Reason.APP_STARTING: AttemptOutcome.SUSPENDED,
     Reason.INTERNAL_ERROR: AttemptOutcome.BROKEN,
 }
 """Maps a failure reason to the attempt's outcome. Other reasons are caused by the client."""

@@ -25,6 +25,7 @@ from smartgw.control.monitor import HealthMonitor
 from smartgw.control.recovery import MemoryRecovery
 from smartgw.control.settings import SettingsResolver
 from smartgw.control.sync.acks import AckResults
+from smartgw.control.visits import Visits
 from smartgw.features.certificates.probes.feature import ProbesFeature
 from smartgw.features.dns.feature import DnsFeature
 from smartgw.features.dns.service import Nameserver
@@ -270,6 +271,7 @@ class FakeGateway:
         self.feature(DomainsFeature).running_watcher = self.domains
         self.feature(ProbesFeature).monitor = Mock(results={}, probe=AsyncMock())
         self.credential_use = CredentialUse(Mock(store=None))
+        self.visits = Visits(Mock(store=None), Mock())
         self.api.collect_routes()
         return self.api
 

@@ -69,6 +69,7 @@ class Scenario:
     uploading: bool = False
     restart_timeout: float = 0.0
     moves: bool = False
+    sleep_after: int | None = None
 
 
 @dataclass
@@ -214,7 +215,9 @@ class Script:
     def publish(self, owner: str | None, epoch: int = 0, tenant: str = "") -> VirtualHost:
         """Replace the routing table."""
         sticky = Sticky(StickyBy.ADDRESS) if self.scenario.sticky else None
-        config = AppConfig(owner=owner, owner_epoch=epoch, sticky=sticky)
+        config = AppConfig(
+            owner=owner, owner_epoch=epoch, sticky=sticky, sleep_after=self.scenario.sleep_after
+        )
         hosts = tuple(host for host in self._hosts if host.host_id in self.enrolled)
         vhost = VirtualHost("shop", hosts, config=config, tenant=tenant)
         self._owner = owner

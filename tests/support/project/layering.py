@@ -32,8 +32,8 @@ DOES_IO = _patterns("""
     smartgw: __main__ app cli client machine transport
     smartgw.base: allowance build certificate_keys encryption http_client os slices startup
         sorted_keys
-    smartgw.control: api core credential_use feature handover limit_table monitor readiness
-        recovery settings staleness status workers
+    smartgw.control: api core credential_use feature handover last_uses limit_table monitor
+        readiness recovery settings staleness status visits workers
     smartgw.control.health: compiled heartbeat_service nats_monitor queries redis_health
     smartgw.control.sync: acks applier
     smartgw.features: change_rules kinds

@@ -11,6 +11,7 @@ from smartgw.control.api.models import (
     LabeledPage,
     Model,
     StoredObject,
+    Time,
     page_of,
     request_model,
 )
@@ -112,6 +113,10 @@ class AppResource(StoredObject, RoutingSettings, AppWrite):
             "a catalog deploys it."
         ),
     )
+    last_visited_at: Time | None = Field(
+        description="Read-only. When any gateway last admitted a request for the app, to within a "
+        "few minutes. Null if none is known."
+    )
     served: list[str] = Field(
         examples=[["shop.smart-app.example", "www.shop.example"]],
         description="The hostnames currently assigned to the app.",
@@ -171,6 +176,7 @@ class AppsApi(Endpoints, tag="apps"):
         rows = reply.body["apps"]
         await self._access.add_to(rows, self._context.state, call.tenants)
         rows[:] = (row for row in rows if row["access"])  # the others were just deleted
+        await self._context.visits.update_rows(rows)
         return reply
 
     @endpoint("GET", "/api/v3/apps/{app_id}", AppResource, versioned=True)
@@ -182,6 +188,7 @@ class AppsApi(Endpoints, tag="apps"):
         app_id = call.path["app_id"]
         reply = self._reader.read(call, app_key(app_id), app_id, cacheable=False)
         await self._access.add_to([reply.body], self._context.state, call.tenants)
+        await self._context.visits.update_rows([reply.body])
         return reply
 
     @endpoint(
@@ -281,6 +288,7 @@ class AppsApi(Endpoints, tag="apps"):
             **write_access_config(app.access),
             "status": self._context.extensions.statuses.app(app.app_id).view(),
             "internal": is_internal_app(desired, app.app_id),
+            "last_visited_at": self._context.visits.shown(app.app_id),
             "served": [*subdomains, *hostnames],
         }
 

@@ -6,9 +6,11 @@ it. An inventory therefore crosses the network and is parsed once per gateway, n
 
 import asyncio
 import time
-from collections.abc import Callable, Iterator
+from bisect import bisect_right
+from collections.abc import Callable, Iterator, Set
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from itertools import accumulate
 from typing import Final
 
 from smartgw.base.permissions import DEFAULT_TENANT
@@ -34,6 +36,14 @@ _RETRY_SECONDS: Final = 0.5
 """The pause after a response that had no valid inventory."""
 _MAX_BYTES_PER_ROUND: Final = 1 << 20
 """Limits the polls that `poll_all` sends at once, so that they fit into the workers' channels."""
+_MAX_SIGNAL_BYTES: Final = 48_000
+"""The share of a poll for the idle apps, and for the wanted ones. The rest get their turn later."""
+
+
+def _first_apps(apps: Set[str]) -> frozenset[str]:
+    names = sorted(apps)
+    sizes = list(accumulate(len(name.encode()) + len('"",') for name in names))
+    return frozenset(names[: bisect_right(sizes, _MAX_SIGNAL_BYTES)])
 
 
 @dataclass(slots=True)
@@ -73,6 +83,14 @@ class InventoryPoller:
         self._send = send
         self._agents: dict[str, _Polling] = {}
         self._paused_until: dict[str, float] = {}  # by tenant
+        self._idle: frozenset[str] = frozenset()
+        self._wanted: frozenset[str] = frozenset()
+
+    def signal(self, *, idle: Set[str], wanted: Set[str]) -> None:
+        """Tell the agents which of their apps to stop, and which to start."""
+        self._idle = frozenset(idle)
+        self._wanted = frozenset(wanted)
+        self.poll_all()
 
     def stop(self) -> None:
         """Cancel the polls that are waiting for the end of a pause."""
@@ -106,7 +124,7 @@ class InventoryPoller:
         self.poll(agent_id)
 
     def poll_all(self) -> None:
-        """Replace the polls whose tunnel is gone or whose rejections have changed."""
+        """Replace the polls whose tunnel is gone or whose content has changed."""
         sent_bytes = 0
         for agent_id in list(self._agents):
             if sent_bytes < _MAX_BYTES_PER_ROUND:
@@ -127,6 +145,8 @@ class InventoryPoller:
             version=agent.inventory.version if is_known else 0,
             rejected=agent.rejected[:MAX_PROBLEMS] if is_known or agent.error else (),
             urls=polling.urls,
+            idle=_first_apps(self._idle & agent.apps),
+            wanted=_first_apps(self._wanted & agent.apps),
         )
         tunnel = polling.tunnel
         if tunnel is None or tunnel not in polling.ready:

@@ -113,7 +113,7 @@ class HostTunnels:
         )
         self.readiness = TunnelReadiness(gateway, state, hosts, self.siblings)
         self.handover = TunnelHandover(hosts, self._grants.inherit)
-        self._inventories = InventoryPoller(
+        self.inventories = InventoryPoller(
             hosts,
             send=lambda command: gateway.data_plane.broadcast(POLL, command),
             app_url=lambda agent_id, app_id: self._grants.app_url(agent_id, [app_id]),
@@ -136,7 +136,7 @@ class HostTunnels:
 
     async def stop(self) -> None:
         """Stop polling enrollments and cancel pending verifier requests."""
-        self._inventories.stop()
+        self.inventories.stop()
         await self._tasks.close()
         await self._grants.verifier.tasks.stop()
 
@@ -227,7 +227,7 @@ class HostTunnels:
 
     async def _on_polled(self, result: PollResult) -> None:
         try:
-            with self._inventories.processing(result):
+            with self.inventories.processing(result):
                 self._send_agent_notices([result.host_id])
                 self._publish()
         except Exception:  # the worker must get a response, or it would report no more inventories
@@ -243,7 +243,7 @@ class HostTunnels:
             self._rate_limited_log(
                 logging.INFO, reason, f"{text} closed after {now - tunnel.since:.0f} s: {reason}"
             )
-            self._inventories.poll(tunnel.host_id)
+            self.inventories.poll(tunnel.host_id)
         self._publish()
 
     def on_worker_exited(self, replica_id: str) -> None:
@@ -306,7 +306,7 @@ class HostTunnels:
                     await asyncio.sleep(0)
                 await self._update_agents()
                 self._publish()
-                self._inventories.poll_all()
+                self.inventories.poll_all()
                 if now >= due:
                     due = now + REPORT_SECONDS
                     await self.tokens.remove_idle()

@@ -195,6 +195,8 @@ class VariantChooser:
     def _count_response(
         self, keys: Sequence[VariantKey], status: int, reason: Reason | None
     ) -> None:
+        if reason is Reason.APP_STARTING or reason is Reason.APP_SLEEPING:
+            return  # says nothing about the rules
         for key in keys:
             self._count(key, status >= 500 or reason in ROUTING_ERRORS)
 

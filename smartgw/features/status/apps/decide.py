@@ -13,7 +13,7 @@ from typing import Final
 
 from smartgw.base.errors import ERROR_SPECS, Reason
 from smartgw.control.health.heartbeat import UpstreamGroup
-from smartgw.control.live_status import HOST_FAULTS, HOST_REASONS, LiveState, Status
+from smartgw.control.live_status import HOST_FAULTS, HOST_REASONS, LiveState, Status, Wake
 from smartgw.features.apps.expansion import MissingPolicy
 from smartgw.features.apps.placement import move_command
 from smartgw.features.apps.queries import (
@@ -103,6 +103,11 @@ _TEXTS: Final[dict[AppReason, tuple[str, str]]] = {
     "policy_bypassed": (
         'Requests from "{app}" to "{other}" are refused, because they would skip its policy.',
         "Run: smartgw apps set {quoted} --policy {policy}",
+    ),
+    "wake_failed": (
+        'App "{app}" was asked to start, and has not started in time{where}.',
+        "Check its log, and whatever starts it: its host's log, or the receiver of app.wanted in "
+        "smartgw webhooks list. If it needs more time: smartgw apps set {quoted} --timeout 2m",
     ),
     "no_hosts": (
         'App "{app}" has no hosts{where}.',
@@ -218,6 +223,7 @@ class Facts:
         has_quorum: Whether the shared state can be changed.
         running: The unreachable clusters that are known to be running.
         targets: The cluster that should take over from each unreachable cluster.
+        wakes: The sleeping apps that have been asked to start.
     """
 
     state: ConfigState
@@ -229,6 +235,7 @@ class Facts:
     has_quorum: bool = True
     running: Collection[str] = ()
     targets: Mapping[str, str | None] = field(default_factory=dict)
+    wakes: Mapping[str, Wake] = field(default_factory=dict)
 
 
 def serving_status(app: App, destinations: Sequence[RouteOrModel] | None, facts: Facts) -> Status:
@@ -261,10 +268,14 @@ def _all_destinations(
             return status
     if not failed:
         statuses = proxied or [results[0][1]]
-        return next((status for status in statuses if status.reason), statuses[0])
+        return min(statuses, key=lambda status: (not status.reason, not _is_sleeping(status)))
     if len(failed) == len(proxied or results):
         return failed[0]
     return replace(failed[0], state=LiveState.DEGRADED)
+
+
+def _is_sleeping(status: Status) -> bool:
+    return status.state is LiveState.SLEEPING
 
 
 def standbys(app: App, facts: Facts) -> list[str]:
@@ -423,7 +434,7 @@ def _target(app: App, target: Target, facts: Facts) -> Status:
     status = _inactive(other, facts) or _hosts(other, target, facts, is_deployed=is_deployed)
     if is_foreign:
         return SERVED if status.live else fault("deployment_down", app.app_id)
-    return status
+    return SERVED if _is_sleeping(status) and other.app_id != app.app_id else status
 
 
 def _hosts(app: App, target: Hosts, facts: Facts, *, is_deployed: bool) -> Status:
@@ -525,14 +536,24 @@ def _in_clusters(
         return fault("hosts_unknown", app.app_id, LiveState.DEGRADED, cluster=min(unknown))
     reason: AppReason = next((reason for reason in HOST_REASONS if reason in found), "no_hosts")
     cluster = min(clusters) if facts.view.peers and len(clusters) == 1 else ""
+    where = cluster and f" in cluster {cluster}"
+    if app.sleep_after is not None and reason not in ("hosts_drained", "no_matching_hosts"):
+        return _sleeping(app.app_id, facts.wakes.get(app.app_id), where)
     should_have_hosts = bool(found or app.registered_by) or app.app_id in facts.enrolled
     return fault(
         reason,
         app.app_id,
         LiveState.DOWN if should_have_hosts else LiveState.PENDING,
-        where=cluster and f" in cluster {cluster}",
+        where=where,
         option=cluster and f" --cluster {cluster}",
     )
+
+
+def _sleeping(app_id: str, wake: Wake | None, where: str) -> Status:
+    if wake is Wake.FAILED:
+        return fault("wake_failed", app_id, where=where)
+    doing = "is starting, because a request wants it" if wake else "sleeps until a request wakes it"
+    return Status(state=LiveState.SLEEPING, message=f'App "{app_id}" {doing}.', since=0)
 
 
 def _matches(group: UpstreamGroup, target: Hosts, *, is_deployed: bool) -> bool:

@@ -1,5 +1,6 @@
 """Derives from the stored enrollments which apps should have a host."""
 
+import time
 from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import replace
@@ -19,13 +20,16 @@ class EnrolledApps:
     """The apps that an enrollment in any cluster names. Wildcards promise no particular app.
 
     Attributes:
-        expected: The apps whose hosts have had time to connect. `on_change` gets each app that is
-            added or removed.
+        expected: The apps whose hosts have connected, or may have before `watching_since`, and have
+            had time to connect again. `on_change` gets each app that is added or removed.
+        watching_since: The Unix time since which this gateway would know of an app's first host.
     """
 
     def __init__(self, on_change: Callable[[str], None]) -> None:
         self.expected: set[str] = set()
+        self.watching_since = time.time()
         self._on_change = on_change
+        self._enrolled_at: dict[str, float] = {}
         self._by_record: dict[str, tuple[str, ...]] = {}
         self._record_counts = Counter[str]()
         self._deadlines: dict[str, float | None] = {}
@@ -49,13 +53,15 @@ class EnrolledApps:
             if apps := enrollment.exact_apps if enrollment else ():
                 self._by_record[key] = apps
                 self._record_counts.update(apps)
+            stored = state.stored(key)
             for app_id in apps:
+                self._enrolled_at.setdefault(app_id, stored.time if stored else 0.0)
                 if app_id not in self.expected:
                     self._deadlines.setdefault(app_id, None)
         for app_id in removed:
             self._record_counts[app_id] -= 1
             if not self._record_counts[app_id]:
-                del self._record_counts[app_id]
+                del self._record_counts[app_id], self._enrolled_at[app_id]
                 self._deadlines.pop(app_id, None)
                 self.expected.discard(app_id)
                 self._on_change(app_id)
@@ -63,9 +69,9 @@ class EnrolledApps:
     def with_lost_hosts(
         self, app_id: str, status: Status, before: Status | None, *, was_down: bool = False
     ) -> Status:
-        """Keep an app down if it has had hosts, and a wildcard enrollment still matches it.
+        """Keep an app down if it has had hosts, and an enrollment still matches it.
 
-        No record says which apps such a host has served, so only the previous status, or the
+        No record says which apps a host has served, so only the previous status, or the
         previous process, can tell an outage from a new app.
 
         Args:
@@ -75,9 +81,11 @@ class EnrolledApps:
         self._continued.discard(app_id)
         has_had_hosts = was_down or app_id in self._not_reconnected or _has_had_hosts(before)
         self._not_reconnected.discard(app_id)
+        if has_had_hosts and app_id in self._record_counts:
+            self.expected.add(app_id)
         if status.state is not LiveState.PENDING or not has_had_hosts:
             return status
-        if was_down and app_id in self._deadlines:
+        if app_id in self.expected:
             return replace(status, state=LiveState.DOWN)
         if all(patterns.refused((app_id,)) for patterns in self._wildcards.values()):
             return status
@@ -124,8 +132,9 @@ class EnrolledApps:
                 self._deadlines[app_id] = now + CONNECT_SECONDS
             elif now >= deadline:
                 del self._deadlines[app_id]
-                self.expected.add(app_id)
-                self._on_change(app_id)
+                if self._enrolled_at[app_id] < self.watching_since:
+                    self.expected.add(app_id)
+                    self._on_change(app_id)
 
 
 def _has_had_hosts(status: Status | None) -> bool:

@@ -13,7 +13,7 @@ from typing import Final
 from smartgw.base import slices, startup
 from smartgw.control.context import Context
 from smartgw.control.health.summary import ImpairedApps
-from smartgw.control.live_status import LiveState, LostApps, Status, Transition
+from smartgw.control.live_status import LiveState, LostApps, Status, Transition, Wake
 from smartgw.features.apps.going_back import CLOSED_RECORDS
 from smartgw.features.apps.queries import (
     REASSIGNED,
@@ -76,6 +76,7 @@ class AppStatuses:
     Attributes:
         reachability: Returns the status of an app's own hostnames, which exclude custom domains.
         on_change: Gets an app's ID when the result of `serving` has changed.
+        on_hosts: Callbacks that get an app's ID when the condition of its hosts has changed.
         findings: The problems of the apps that cannot serve requests.
         lost: The apps that each unreachable cluster has taken down.
     """
@@ -91,6 +92,7 @@ class AppStatuses:
     ) -> None:
         self.reachability = reachability
         self.on_change = on_change
+        self.on_hosts: list[Callable[[str], None]] = []
         self.findings: list[Finding] = []
         self.lost: dict[str, LostApps] = {}
         self._problems = AppProblems(context, hosts)
@@ -99,7 +101,8 @@ class AppStatuses:
         self._down: dict[str, Status] = {}
         self._context = context
         self._publish = publish
-        self._upstreams = Upstreams(context, hosts, self.invalidate)
+        self._upstreams = Upstreams(context, hosts, self._hosts_changed)
+        self._wakes: dict[str, Wake] = {}
         self._upstreams_due = 0.0
         self._enrolled = EnrolledApps(self.invalidate)
         self._outcomes = RecentOutcomes(context)
@@ -147,18 +150,38 @@ class AppStatuses:
         for app_id in self._dependents.keys() & changed_apps(diff):
             self.invalidate(app_id)
 
-    def resume_outages(self, starts: Mapping[str, float], have_run: Mapping[str, str]) -> None:
+    def resume_outages(
+        self, starts: Mapping[str, float], have_run: Mapping[str, str], since: float
+    ) -> None:
         """See `Statuses.resume_outages`."""
         self._down_since = dict(starts)
         self._still_down = dict(starts)
         self._resume_until = time.time() + _RESUME_SECONDS
         self._stale.update(starts)
         self._enrolled.resume(have_run)
+        self._enrolled.watching_since = min(since, self._enrolled.watching_since)
 
     def invalidate(self, name: str) -> None:
         """Schedule the evaluation of an app, and of the apps that route to this app or URL key."""
         self._stale.add(name)
         self._stale.update(self._dependents.get(name, ()))
+
+    def _hosts_changed(self, name: str) -> None:
+        self.invalidate(name)
+        for listener in self.on_hosts:
+            listener(name)
+
+    def note_wake(self, app_id: str, wake: Wake | None) -> None:
+        """See `Statuses.note_wake`."""
+        if self._wakes.pop(app_id, None) is not wake:
+            self.invalidate(app_id)
+        if wake is not None:
+            self._wakes[app_id] = wake
+
+    def healthy_clusters(self, app_id: str) -> set[str]:
+        """See `Statuses.healthy_clusters`."""
+        groups = self._upstreams.groups(app_id, self._context.apps.tenant_of(app_id))
+        return {cluster for cluster, group in groups if group.condition == decide.HEALTHY}
 
     def serving(self, app_id: str) -> Status | None:
         """Return whether an app serves the requests that reach a gateway, or None if unknown."""
@@ -440,6 +463,7 @@ class AppStatuses:
             has_quorum=self._has_quorum,
             running=self._running,
             targets=self._targets,
+            wakes=self._wakes,
         )
 
     def _with_outcomes(self, app: App, serving: Status) -> Status | None:
@@ -487,7 +511,7 @@ def _for_hostnames(app_id: str, status: Status) -> Status:
 
 
 def _is_impaired(app: App, status: Status) -> bool:
-    return status.state is not LiveState.LIVE and app.state is AppState.ACTIVE
+    return status.state in _WORST_FIRST and app.state is AppState.ACTIVE
 
 
 def _dated(status: Status, before: Status | None) -> Status:

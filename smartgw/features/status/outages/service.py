@@ -321,6 +321,7 @@ class OutageRecording:
         self._context.extensions.statuses.resume_outages(
             {item.app_id: item.start for item in whole},
             {app_id: tenant for app_id, (tenant, _) in previous.apps.items()},
+            previous.recorded_since,
         )
 
     async def _forget_deleted(self) -> None:

@@ -231,14 +231,14 @@ class RouteExplanation(Model):
     gateway: str | None = Field(examples=["gw-1"], description="Null for tenants.")
     cluster: str = Field(examples=["eu-1"])
     outcome: Literal[
-        "served", "forwarded", "preflight", "api", "answered", "refused", "depends"
+        "served", "forwarded", "preflight", "api", "answered", "wakes", "refused", "depends"
     ] = Field(
         examples=["served"],
         description=(
             "How the request is handled: served by a local host, forwarded to another gateway, "
             "answered as a CORS preflight, handled by the gateway API, answered by a `status` "
-            "upstream or a `respond` or `redirect` plugin, or refused. With `depends`, the "
-            "checks in `depends_on` may still refuse it."
+            "upstream or a `respond` or `redirect` plugin, held while it wakes its app, or "
+            "refused. With `depends`, the checks in `depends_on` may still refuse it."
         ),
     )
     depends_on: list[str] = Field(
@@ -250,6 +250,9 @@ class RouteExplanation(Model):
         default=False,
         description="Whether a request that nothing else serves waits for a host of this cluster "
         "that has just left or is busy. The other fields assume that it does not return.",
+    )
+    wakes_app: bool = Field(
+        default=False, description="Whether such a request wakes its app, which is sleeping."
     )
     status: int | None = Field(
         examples=[None], description="The HTTP status, if the gateway itself responds."

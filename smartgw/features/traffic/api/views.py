@@ -73,6 +73,7 @@ _URGENCY: Final = (
     LiveState.DEGRADED,
     LiveState.PENDING,
     LiveState.LIVE,
+    LiveState.SLEEPING,
 )
 _DEGRADED_RATIO: Final = 0.25
 """A reachable deployment is degraded if this share of its recent calls failed."""

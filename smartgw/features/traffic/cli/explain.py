@@ -299,6 +299,8 @@ def _outcome_text(explanation: RouteExplanation) -> str:
             return f"forwarded to {explanation['attempts'][0]['cluster']}"
         case "depends":
             return f"depends on {', and on '.join(explanation['depends_on'])}"
+        case "wakes":
+            return "wakes the app, and waits for it"
         case "preflight":
             return "204 response to a CORS preflight"
         case "api":

@@ -125,6 +125,7 @@ async def test_an_app_is_registered_read_replaced_and_deleted(call: Caller) -> N
         "acme": True,
         "avoid_bad_hosts": True,
         "sleep_after": None,
+        "last_visited_at": None,
         "expires_at": None,
         "expire_after": None,
         "policy": None,

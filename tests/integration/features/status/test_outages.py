@@ -107,8 +107,9 @@ async def test_neither_the_setup_nor_the_end_of_a_temporary_app_is_an_outage():
         await gateway.ok("PUT apps/unborn", {})
         await gateway.ok("PUT enrollments/east/h1", {"key": HOST_KEY, "apps": apps})
         for app in apps:
-            if app != "unborn":
-                await gateway.ok(f"DELETE apps/{app}/rules?force=true")
+            if app == "unborn":
+                continue
+            await gateway.ok(f"DELETE apps/{app}/rules?force=true")
             await eventually(
                 gateway, f"GET apps/{app}", lambda body: body["status"]["state"] == "down"
             )
@@ -121,6 +122,7 @@ async def test_neither_the_setup_nor_the_end_of_a_temporary_app_is_an_outage():
         )
         assert [item["app_id"] for item in body["outages"]] == ["shop"]
         assert body["summary"]["failed_requests"] == 1
+        assert (await gateway.ok("GET apps/unborn"))["status"]["state"] == "pending"
         assert (await gateway.ok("GET outages?app=unborn"))["summary"]["availability"] is None
 
 

@@ -179,3 +179,17 @@ async def test_a_single_change_overtakes_a_mass_of_changes(bucket: KeyValue) -> 
     await leader.observe(SOURCE, **dict.fromkeys(map(str, range(30)), "off"))
     await leader.observe(replace(SOURCE, name="problem"), outage="opened")
     assert "outage problem.opened" in (await leader.attempts())[:2]
+
+
+async def test_an_urgent_event_replaces_the_undelivered_one_and_its_backoff(
+    bucket: KeyValue,
+) -> None:
+    urgent = replace(SOURCE, final_state="", is_urgent=True)
+    leader = await lead(bucket)
+    await leader.observe(urgent, bad="off")
+    assert await leader.attempts() == ["bad off"]
+    await leader.observe(urgent, bad="on")
+    assert await leader.attempts() == ["bad on"]
+    assert leader.outbox.summary.pending == 1
+    await leader.observe(urgent)
+    assert (await leader.attempts(now=100), leader.outbox.summary.pending) == ([], 0)

@@ -93,3 +93,16 @@ def test_an_app_that_was_down_before_a_restart_stays_down_while_it_has_an_enroll
     states = [apps.with_lost_hosts(name, pending, None, was_down=True).state for name in names]
     assert states == [LiveState.DOWN, LiveState.DOWN, LiveState.PENDING]
     assert apps.with_lost_hosts("shop", pending, None) == pending
+
+
+def test_an_app_that_enrolled_while_the_gateway_watched_is_down_only_after_a_host() -> None:
+    apps = EnrolledApps(lambda _: None)
+    apps.watching_since = -1
+    record = {enrollment_key("east", "h1"): Enrollment("h1", KEY, "east", ("shop",))}
+    apps.apply(*ConfigState().with_change(record))
+    apps.refresh(0)
+    apps.refresh(CONNECT_SECONDS)
+    pending = fault("no_hosts", "shop", LiveState.PENDING, where="", option="")
+    assert (apps.expected, apps.with_lost_hosts("shop", pending, pending)) == (set(), pending)
+    assert apps.with_lost_hosts("shop", pending, SERVED).state is LiveState.DOWN
+    assert apps.expected == {"shop"}

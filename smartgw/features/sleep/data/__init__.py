@@ -1,0 +1,1 @@
+"""The part of sleeping that runs in workers."""
