@@ -131,7 +131,7 @@ def _verdict(holds: object, time: float, violation: str) -> str | None:
 def writes(history: History) -> Verdicts:
     """No write is applied twice or after being reported unsent, and no acknowledged one is lost."""
     deliveries = Counter(delivery.id for delivery in history.deliveries)
-    for write in history.of_kind("write"):
+    for write in history.of_kind("write", "wake"):
         applied = deliveries[write.id]
         if write.sent == "none":
             yield _verdict(not applied, write.start, f"{write} was reported unsent, but applied")
@@ -177,6 +177,8 @@ def hosts(history: History) -> Verdicts:
     for delivery in history.deliveries:
         request = requests[delivery.id]
         name = delivery.host
+        if (name, request.app) == (topology.SLEEPER, topology.SLEEPING_APP):
+            continue
         if name == topology.CLONE:
             name = _disconnected_original(history, delivery.time) or name
         host = HOSTS.get(name)
@@ -368,6 +370,7 @@ def workload(history: History) -> Verdicts:
     for kind in get_args(RequestKind):
         served = any(request.succeeded for request in history.of_kind(kind))
         yield _verdict(served, history.duration, f"no {kind} request succeeded")
+    yield _verdict(history.wakes > 1, history.duration, "the sleeping app never slept and woke")
     succeeded = {(each.kind, each.protocol) for each in history.requests if each.succeeded}
     for kind, protocol in product(("read", "write"), PROTOCOLS):
         violation = f"no {kind} succeeded over {protocol}"

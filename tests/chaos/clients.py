@@ -24,6 +24,7 @@ from tests.chaos.topology import (
     MOVED_APPS,
     OPEN_APPS,
     RATE_LIMITS,
+    SLEEPING_APP,
 )
 from tests.support.workload.client import CLIENT_ERRORS, HTTP1, PROTOCOLS, Client, Exchange
 
@@ -89,6 +90,7 @@ class Clients:
             self._read_balanced_app: 0.125 if measures_balance else 2,
             self._write: 0.4,
             self._send_extra_writes: 0.25,
+            self._wake: 12,
             self._stream: 2,
             self._call_limited: 1,
             self._send_burst: 60,
@@ -220,6 +222,11 @@ class Clients:
 
     async def _send_extra_writes(self) -> None:
         writes = [self._new("write", app, gateway=gateway) for gateway, app in self.extra_writes]
+        await asyncio.gather(*(self._send(write, "POST", "/write", body="x") for write in writes))
+
+    async def _wake(self) -> None:
+        """Write to the sleeping app, which has had time to fall asleep since the last writes."""
+        writes = [self._new("wake", SLEEPING_APP) for _ in range(3)]
         await asyncio.gather(*(self._send(write, "POST", "/write", body="x") for write in writes))
 
     async def _stream(self) -> None:

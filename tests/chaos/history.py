@@ -12,6 +12,7 @@ from tests.support.workload.client import HTTP1
 RequestKind = Literal[
     "read",
     "write",
+    "wake",
     "stream",
     "feed",
     "limited",
@@ -188,6 +189,7 @@ class History:
         final_problems: What each gateway still reported at the end.
         final_keys: For each gateway, the API keys that it lists and whether they are revoked.
         certificates: How many certificates the CA issued for the custom domain.
+        wakes: How often the host of the sleeping app was started.
     """
 
     command: str = ""
@@ -205,6 +207,7 @@ class History:
     final_problems: dict[str, list[Problem]] = field(default_factory=dict)
     final_keys: dict[str, dict[str, bool]] = field(default_factory=dict)
     certificates: int = 0
+    wakes: int = 0
 
     def of_kind(self, *kinds: RequestKind) -> list[Request]:
         return [request for request in self.requests if request.kind in kinds]

@@ -113,7 +113,7 @@ class Installation:
             REPO / "dns",
             REPO / "certs",
         )
-        for name in (*GATEWAYS, *HOSTS, "laptop", CLONE):
+        for name in (*GATEWAYS, *HOSTS, "laptop", CLONE, topology.SLEEPER):
             machine = internet.add_machine(name, behind_nat=name == "tunnel-1")
             if name in HOSTS:  # the rule belongs to the network, so it survives reboots
                 chain = "chain out { type filter hook output priority 0; tcp dport 8443 drop; }"
@@ -183,6 +183,7 @@ class Installation:
             },
             "private": {"owner": "east", "callers": ["keys"]},
             topology.GUARDED_APP: {"owner": "east"},
+            topology.SLEEPING_APP: {"owner": "east", "sleep_after": topology.SLEEP_AFTER},
             "chat": {
                 "owner": "east",
                 "callers": ["keys"],
@@ -195,10 +196,20 @@ class Installation:
         for name in HOSTS:
             self.invite_host(name)
             self.start_services(name)
+        self._start_sleeper()
         job = self["gw-1"].start(f"smartgw domains create {CUSTOM_DOMAIN} --app shop")
         (target,) = re.findall(r"Value +(\S+)", job.wait_for("Value"))
         self.internet.add_record(CUSTOM_DOMAIN, "CNAME", target)
         job.finish()
+
+    def _start_sleeper(self) -> None:
+        machine = self[topology.SLEEPER]
+        invitation = f"smartgw invite host --app {topology.SLEEPING_APP} --cluster east"
+        token = find_token(self.administer(invitation))
+        machine.start(f"exec python -m tests.chaos.app {machine.name} 127.0.0.1 3000")
+        machine.start(f"exec python -m tests.chaos.sleeper {token}").wait_for("Running on")
+        url = f"http://{machine.address}:{topology.SLEEPER_PORT}/"
+        self.administer(f"smartgw webhooks create {url} --event app")
 
     def administer(self, line: str, gateways: tuple[str, ...] = MEMBERS, *, done: str = "") -> str:
         """Run a command on each gateway in turn until it succeeds, and return its output.

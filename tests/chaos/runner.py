@@ -16,6 +16,7 @@ from tests.chaos.installation import Installation, find_processes
 from tests.chaos.nemesis import Nemesis
 from tests.chaos.planted import Bug
 from tests.chaos.schedule import Episode, Step
+from tests.chaos.sleeper import WAKES
 from tests.chaos.topology import (
     BASE_DOMAIN,
     CERTIFICATE_SECONDS,
@@ -24,6 +25,7 @@ from tests.chaos.topology import (
     GATEWAYS,
     HOSTS,
     MOVED_APPS,
+    SLEEPER,
 )
 from tests.support.machines.internet import run_internet
 from tests.support.processes.process_logs import find_tracebacks
@@ -213,9 +215,11 @@ class _Run:
                     self._history.usage.setdefault(f"{role} {pid} on {name}", []).append(usage)
 
     def _read_ledgers(self) -> None:
-        for name in (*HOSTS, CLONE):
+        if (wakes := self._installation[SLEEPER].disk / WAKES).exists():
+            self._history.wakes = len(wakes.read_text().splitlines())
+        for name in (*HOSTS, CLONE, SLEEPER):
             ledger = self._installation[name].disk / LEDGER
-            if name == CLONE and not ledger.exists():
+            if name not in HOSTS and not ledger.exists():
                 continue
             for line in ledger.read_text().splitlines():
                 request_id, host, received = line.split()

@@ -43,6 +43,11 @@ MOVED_APPS = {"move": "shop", "force-move": "cart"}
 """The app for each kind of move, so that one fault can test both kinds. They begin in `east`."""
 FEED_APPS = ("blog", "docs", "wiki")
 """The apps that always have an endless stream open through each member, one app for each host."""
+SLEEPING_APP = "preview"
+SLEEP_AFTER = 2
+SLEEPER = "sleeper"
+"""The machine whose backend starts and stops the host of `SLEEPING_APP`. It has no faults."""
+SLEEPER_PORT = 9100
 BURST_CLIENTS = 1_000
 """Twice the number of TLS handshakes that a process works on at once."""
 

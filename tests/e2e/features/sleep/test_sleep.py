@@ -29,7 +29,7 @@ PROBE = "User-Agent: kube-probe/1.34"
 def cluster() -> Iterator[Cluster]:
     instance = Cluster()
     try:
-        instance.start(Gateway(instance), Gateway(instance))
+        instance.start(Gateway(instance), Gateway(instance, {"processes": {"workers": 2}}))
         yield instance
     finally:
         instance.stop()
@@ -260,6 +260,7 @@ def test_every_app_shows_its_last_visit_at_any_gateway_after_a_restart(cluster: 
     wait_until(lambda: read_app(first, host.app)["last_visited_at"] is None)
 
 
+@pytest.mark.slow
 def test_requests_that_race_with_real_hosts_stopping_never_fail(
     cluster: Cluster, backend: Backend
 ) -> None:
@@ -303,6 +304,7 @@ def test_requests_that_race_with_real_hosts_stopping_never_fail(
             result.result()
 
 
+@pytest.mark.slow
 def test_the_end_of_a_temporary_host_is_no_outage(cluster: Cluster) -> None:
     gateway = cluster.gateways[0]
     apps = {"temporary": {"labels": {"smartgw/temporary": "true"}}, "permanent": {}}
