@@ -170,11 +170,6 @@ COMMANDS = {
     "policies": Entry(
         "smartgw.features.apps.cli.policies", Group.MANAGE, "Define who may use your apps"
     ),
-    "links": Entry(
-        "smartgw.features.sign_in.links.cli",
-        Group.MANAGE,
-        "Share a private app with a link that signs in",
-    ),
     "secrets": Entry(
         "smartgw.features.tenants.cli.secrets", Group.MANAGE, "Manage the secrets that plugins use"
     ),
@@ -246,6 +241,9 @@ SUBCOMMANDS: dict[str, Subcommand] = {
         "smartgw.features.apps.cli.rules",
         "Manage an app's routes, upstreams and plugins",
         extras="terminal",
+    ),
+    "apps links": Subcommand(
+        "smartgw.features.sign_in.links.cli", "Share a private app with a link that signs in"
     ),
     "apps owner": Subcommand(
         "smartgw.features.gateways.clusters.cli", "Show which cluster owns an app"

@@ -1,4 +1,4 @@
-"""`smartgw links`: creates, lists and revokes the links that sign in to a private app."""
+"""`smartgw apps links`: creates, lists and revokes the links that sign in to a private app."""
 
 import argparse
 from typing import TYPE_CHECKING, Final
@@ -19,9 +19,9 @@ Whoever opens a link gets into one private app without a password or an account.
 only once. When it expires or is revoked, the sessions that it began end too.
 
 examples:
-  smartgw links create shop --name reviewers --expires 2d
-  smartgw links list shop
-  smartgw links revoke shop 4f1c9ab2d7e0
+  smartgw apps links create shop --name reviewers --expires 2d
+  smartgw apps links list shop
+  smartgw apps links revoke shop 4f1c9ab2d7e0
 """
 _COLUMNS: Final = {
     "ID": "id",
@@ -46,18 +46,17 @@ def _create(args: argparse.Namespace) -> int:
     }
     body = {name: value for name, value in fields.items() if value}
     link: CreatedLink = connect(args).post(_path(args), body, name=args.app)
+    revoke = shell(t"smartgw apps links revoke {args.app} {link['id']}")
     notes = (
         f"Anybody with this link can open {link['hostname']} until {link['expires']}.",
-        shell(
-            t"It is shown only once. To end it, run: smartgw links revoke {args.app} {link['id']}"
-        ),
+        f"It is shown only once. To end it, run: {revoke}",
     )
     return print_secret(args, link, link["url"], notes)
 
 
 def _list(args: argparse.Namespace) -> int:
     page = connect(args).list_all(_path(args), "links", {})
-    empty = shell(t"No links. To create one, run: smartgw links create {args.app}")
+    empty = shell(t"No links. To create one, run: smartgw apps links create {args.app}")
     return print_list(args, page, item_table(_COLUMNS, page["links"], empty, ("NAME",)))
 
 

@@ -26,8 +26,10 @@ function createLink(appId) {
     submitLabel: "Create link",
     body: html`${field({ name: "name", label: "Name", help: "Who or what it is for." })}
     ${field({ name: "days", apiName: "expires", label: "Valid for (days)", type: "number", value: 7, min: 1, max: 365, required: true })}`,
-    command: ({ name, days }) =>
-      command("links", "create", appId, "--expires", `${days}d`, ...(name ? ["--name", name] : [])),
+    command({ name, days }) {
+      const named = name ? ["--name", name] : [];
+      return command("apps", "links", "create", appId, "--expires", `${days}d`, ...named);
+    },
     async onSubmit({ name, days }) {
       const body = { name, expires: new Date(Date.now() + days * 86_400_000).toISOString() };
       const { url } = await send("POST", path`apps/${appId}/links`, { body, quiet: true });
@@ -46,7 +48,7 @@ function revokeButton({ app_id, id }) {
       submitLabel: "Revoke link",
       danger: true,
       success: `Revoked link ${id}.`,
-      command: command("links", "revoke", app_id, id),
+      command: command("apps", "links", "revoke", app_id, id),
       async onSubmit() {
         await send("DELETE", path`apps/${app_id}/links/${id}`, { quiet: true });
       },
