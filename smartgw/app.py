@@ -23,6 +23,7 @@ from smartgw.features.dashboard.feature import DashboardFeature
 from smartgw.features.distribution.feature import DistributionFeature
 from smartgw.features.dns.feature import DnsFeature
 from smartgw.features.domains.feature import DomainsFeature
+from smartgw.features.expiry.feature import ExpiryFeature
 from smartgw.features.gateways.clusters.feature import ClustersFeature
 from smartgw.features.gateways.feature import GatewaysFeature
 from smartgw.features.gateways.listeners.feature import ListenersFeature
@@ -73,6 +74,7 @@ FEATURES: Sequence[type[Feature]] = (
     StatusFeature,
     OutagesFeature,
     SleepFeature,
+    ExpiryFeature,
     GatewaysFeature,
     TrafficFeature,
     WebhooksFeature,
@@ -131,10 +133,12 @@ def create_features(context: Context) -> Features:
     certificates = CertificatesFeature(context, dns)
     probes = ProbesFeature(context)
     sleep = SleepFeature(context, tunnels)
+    expiry = ExpiryFeature(context, deletions, changes)
     optional = (
         certificates,
         probes,
         sleep,
+        expiry,
         LabelsFeature(context, hosts, tunnels),
         RemoteFeature(context),
         MovesFeature(context),
@@ -143,7 +147,7 @@ def create_features(context: Context) -> Features:
         OutagesFeature(context),
         GatewaysFeature(context, hosts, tunnels, certificates),
         TrafficFeature(context, hosts, domains),
-        WebhooksFeature(context, sleep.events, usage.budget_events),
+        WebhooksFeature(context, sleep.events, expiry.events, usage.budget_events),
         DashboardFeature(context),
     )
 

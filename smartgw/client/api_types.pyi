@@ -105,6 +105,7 @@ class AppResource(TypedDict):
     moving_to: str | None
     unpinning: bool
     internal: bool
+    created_at: str | None
     last_visited_at: str | None
     served: list[str]
     dry_run: NotRequired[bool]

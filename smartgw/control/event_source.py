@@ -36,9 +36,10 @@ class Observation:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EventSource:
-    """A group of event types named `NAME.STATE`. Pass it to `WebhooksFeature` in `app.py`.
+    """Event types named `GROUP.STATE`. Pass it to `WebhooksFeature` in `app.py`.
 
     Attributes:
+        group: Needed only if two sources share a group. By default, it is `name`.
         final_state: Reported when a subject is no longer observed. If empty, nothing is reported.
         observe: Given the audiences that have a webhook, yields all current subjects. It runs on
             one gateway, at most once a second. It must not block the event loop for long.
@@ -54,6 +55,7 @@ class EventSource:
     """
 
     name: str
+    group: str = ""
     states: tuple[str, ...]
     final_state: str
     observe: Callable[[Set[str | None]], AsyncIterator[Observation]]
@@ -65,4 +67,7 @@ class EventSource:
 
     @property
     def types(self) -> list[str]:
-        return [f"{self.name}.{state}" for state in (*self.states, self.final_state) if state]
+        return [self.type_of(state) for state in (*self.states, self.final_state) if state]
+
+    def type_of(self, state: str) -> str:
+        return f"{self.group or self.name}.{state}"

@@ -16,6 +16,7 @@ from smartgw.features.credentials.keys.budget_groups import check_budget_groups
 from smartgw.features.credentials.tokens.kinds import check_app_limit, check_author_token
 from smartgw.features.domains.base_change import warn_about_removed_bases
 from smartgw.features.domains.serving import check_redirects
+from smartgw.features.expiry.decision import check_expiry
 from smartgw.features.gateways.listeners.checks import check_owners
 from smartgw.features.gateways.service import check_installation_names
 from smartgw.features.hosts.feature import HostsFeature
@@ -77,6 +78,7 @@ def change_rules(
             ),
             for_any_intent(check_provider),
             for_any_intent(check_budget_groups),
+            lambda state, change, intent: check_expiry(state, change, intent, time.time()),
             # What does the author have to know? These refuse nothing.
             record_affected_tenants,
             note_revocation,

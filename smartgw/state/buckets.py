@@ -32,6 +32,7 @@ class BucketKind(Enum):
     #   former.*            the deletions of tenants (`features/tenants/former.py`)
     #   used.*              the last use of each credential and app (`control/last_uses.py`)
     #   claimed.CODE        the single-use codes that are used up (`control/credential_use.py`)
+    #   claimed.uptime      when no gateway was running (`features/expiry/service.py`)
     #   claimed.change.*    the change history (`features/changes/stored_history.py`)
     #   claimed.request-*   idempotency keys (`control/api/idempotency_store.py`)
     USAGE = ("-usage", 1, 400 * 86_400, "claimed", True)

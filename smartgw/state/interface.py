@@ -94,6 +94,8 @@ class Intent:
             revocations that follow when an app is created again or changes its tenant.
         undone_at: For a rollback, the Unix time of the change that it undoes.
         rollout: The ID of the rollout that makes the change, or "" for one that is being created.
+        purges_credentials: Whether the bucket forgets the credentials that a commit deletes. The
+            change can then be rolled back only until their deletion markers expire.
         revokes: Whether the change only ends credentials, so that it need not wait for others.
             `write` and `delete` work this out by themselves.
     """
@@ -106,6 +108,7 @@ class Intent:
     keeps_access: Callable[[str], bool] = lambda _: False
     undone_at: float = 0.0
     rollout: str | None = None
+    purges_credentials: bool = False
     revokes: bool = False
 
     @property

@@ -612,13 +612,17 @@ class JetStreamStore:
             is_commit and (bool(decision.implied) or depends_on_others(state, change))
         )
         author = None if kind_at(request.key).is_part else request.intent.author
+        # A rollback of a commit needs all of its records.
+        trimmed = set() if is_commit else set(change)
+        if request.intent.purges_credentials:
+            trimmed.update(key for key in change if change[key] is None and kind_at(key).credential)
         revision = await self._writer.send_batch(
             state,
             change,
             author,
             progress,
             seen=seen if is_exclusive else None,
-            trims_history=not is_commit,  # a rollback of a commit needs all of its records
+            trimmed=trimmed,
         )
         generation = revision + state.generation_offset
         if author is not None:

@@ -4,6 +4,7 @@ import asyncio
 import random
 import secrets
 import time
+from collections.abc import Container
 from dataclasses import dataclass
 from typing import Final
 
@@ -139,14 +140,14 @@ class BucketWriter:
         progress: WriteProgress,
         *,
         seen: int | None,
-        trims_history: bool,
+        trimmed: Container[str],
     ) -> int:
         """Write a change atomically, and return its last revision once it is applied locally.
 
         Args:
             seen: The revision that the bucket must still have. If it is None, only the changed
                 records must be as they are in `before`.
-            trims_history: Whether to discard the versions that `Kind.history` does not keep.
+            trimmed: The keys that lose the versions which `Kind.history` does not keep.
         """
         if len(change) > 1:
             await self._allow_batches()
@@ -161,7 +162,7 @@ class BucketWriter:
             )
             headers = jetstream.put_headers(
                 jetstream.DELETION if record is None else {},
-                retention if trims_history else {},
+                retention if key in trimmed else {},
                 jetstream.history_headers(replaces, author if last else None),
                 jetstream.batch_headers(batch, position, len(change)),
                 key_revision=(replaces or progress.deleted_at) if seen is None else None,

@@ -363,7 +363,8 @@ class Records:
         elif before is not None:
             old = {"unreadable": before.reason}
         for shown in filter(None, (old, new)):
-            shown.pop("status", None)  # observed, and not part of the change
+            for name in ("status", "created_at"):
+                shown.pop(name, None)  # observed, and not part of the change
         await self._context.audit.record(call, action, subject, old, new)
 
     def _unknown(self, subject: str, found: Skipped | None = None) -> ApiError:

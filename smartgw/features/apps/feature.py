@@ -12,6 +12,7 @@ from smartgw.control.feature import Feature, PathParameter, Tag
 from smartgw.features.apps.api.apps import AppsApi
 from smartgw.features.apps.api.policies import PoliciesApi
 from smartgw.features.apps.api.rules import RulesApi
+from smartgw.features.apps.creation_times import CreationTimes
 from smartgw.features.apps.deleted import AppDeletions
 from smartgw.features.apps.mistakes import RULE_MISSPELLED, MistakeMonitor
 from smartgw.features.apps.monitor import BypassMonitor, RegisteredApps
@@ -62,6 +63,7 @@ class AppsFeature(Feature):
         super().__init__(context)
         self.registered = RegisteredApps(context)
         self._deletions = deletions
+        self._created = CreationTimes(context)
         self._monitor = BypassMonitor(context)
         self._mistakes = MistakeMonitor()
         self._executor = TenantExecutor()
@@ -80,9 +82,16 @@ class AppsFeature(Feature):
 
     def routes(self) -> Iterable[BoundOperation]:
         context = self.context
-        yield from AppsApi(context, self._deletions).routes()
+        yield from AppsApi(context, self._deletions, self._created).routes()
         yield from RulesApi(context).routes()
         yield from PoliciesApi(context).routes()
+
+    async def start(self) -> None:
+        self._created.saved.start()
+        self.tasks.when(self._created.has_unsaved, self._created.save, name="creation times")
+
+    async def stop(self) -> None:
+        await self._created.saved.stop()
 
     def apply(self, state: ConfigState, changed: StateDiff) -> None:
         # Register even an empty change, because the data plane serves no app until the first call.
@@ -93,6 +102,7 @@ class AppsFeature(Feature):
             linked_apps(changed),
         )
         self._mistakes.note(changed)
+        self._created.apply(state, changed)
         self.context.visits.forget(changed.of(REASSIGNED))
         before, self._applied = self._applied, state
         restricted = None if before is None else restricted_apps(before, state, changed)

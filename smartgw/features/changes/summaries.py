@@ -50,6 +50,7 @@ _RECORD_NOUNS: Final = frozenset(
 """The actions on these nouns are best described by the records that they change."""
 _NOUNS: Final = {"key": "API key", "token": "API token", "rrset": "DNS record", "zone": "DNS zone"}
 _PHRASES: Final = {
+    "app.expire": "App {subject} expired",
     "app.move": "Moved app {subject} to cluster {owner}",
     "app.move_abort": "Aborted the move of app {subject}",
     "app.move_force": "Moved app {subject} to cluster {owner} by force",

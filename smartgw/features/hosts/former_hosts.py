@@ -29,6 +29,8 @@ from smartgw.features.apps.queries import DEPLOYED, app_tenant
 from smartgw.features.apps.records import App, app_key
 from smartgw.features.hosts.records import (
     BY_WILDCARD_TENANT,
+    HostDrain,
+    is_revoked,
     reserved_hosts,
     suspended_tokens_of,
     token_key,
@@ -204,6 +206,25 @@ def warn_about_grants(state: ConfigState, change: StateChange, intent: Intent) -
 def has_grants(state: ConfigState, app: App) -> bool:
     """Return whether a grant names an app exactly."""
     return any(_reaches(grant, app.effective_tenant) for grant in _grants(state, (app.app_id,)))
+
+
+def without_grants(state: ConfigState, app: App) -> StateChange:
+    """Return the change that takes an app out of its grants for good, and deletes those left empty.
+
+    An ordinary deletion keeps them for a rollback, and they would pile up behind expired apps.
+    """
+    change: dict[str, Record | None] = {}
+    for grant in () if "*" in app.app_id else _grants(state, (app.app_id,)):
+        if isinstance(grant, EnrollmentToken) and grant.token_id.startswith(AGENT_TOKEN_PREFIX):
+            continue
+        if isinstance(grant, Enrollment) and is_revoked(grant):
+            continue  # it keeps a host out
+        if _reaches(grant, app.effective_tenant):
+            apps = tuple(other for other in grant.apps if other != app.app_id)
+            change[key_of(grant)] = replace(grant, apps=apps) if apps else None
+            if isinstance(grant, EnrollmentToken) and not apps:
+                change |= {HostDrain(grant.cluster, host).key: None for host, _ in grant.hosts}
+    return change
 
 
 def revoke_tenant_grants(state: ConfigState, change: StateChange, tenants: Set[str]) -> StateChange:

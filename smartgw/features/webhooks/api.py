@@ -155,7 +155,8 @@ class WebhooksApi(Endpoints, tag="webhooks"):
 
     def _validate(self, call: ApiRequest, webhook: Webhook) -> None:
         sources = self._sources
-        known = [name for source in sources for name in (source.name, *source.types)]
+        types = [name for source in sources for name in source.types]
+        known = [*dict.fromkeys(name for each in types for name in (each.partition(".")[0], each))]
         for index, name in enumerate(webhook.events):
             if name not in known:
                 raise BadBody((f"/events/{index}", f"must be one of {', '.join(known)}"))

@@ -101,7 +101,7 @@ class Outbox:
             events = ()  # they are outdated, and their retries would delay the new one
             self._unschedule((source.name, seen.subject))
             self._remember(old.model_copy(update={"events": events}))
-        types = (f"{source.name}.{state}" for state in (seen.state, seen.broader_state) if state)
+        types = (source.type_of(state) for state in (seen.state, seen.broader_state) if state)
         event_type = next(filter(self._wants, types), None)
         if has_changed and event_type is not None:
             data = {**seen.details(), **seen.identity}

@@ -39,7 +39,7 @@ DOES_IO = _patterns("""
     smartgw.features: change_rules kinds
     smartgw.features.*: api cli data feature service settings
     smartgw.features.*.*: api cli feature service
-    smartgw.features.apps: loading mistakes monitor preparation
+    smartgw.features.apps: creation_times loading mistakes monitor preparation
     smartgw.features.apps.moves: doubt
     smartgw.features.certificates: acme bucket bucket_file listing served uploads
     smartgw.features.certificates.probes: addresses client monitor schedule
@@ -55,6 +55,7 @@ DOES_IO = _patterns("""
     smartgw.features.distribution: downloads
     smartgw.features.dns: catalog failover shadows store
     smartgw.features.domains: addresses prober shared_target_api waiters
+    smartgw.features.expiry: decision events
     smartgw.features.gateways: gateways_api host_access join_api lifecycle local machines_api
         ownership redundancy rotation
     smartgw.features.gateways.clusters: directory

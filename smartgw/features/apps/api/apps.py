@@ -39,6 +39,7 @@ from smartgw.features.apps.access_config import (
 )
 from smartgw.features.apps.api.access import AccessReader
 from smartgw.features.apps.catalog_callers import with_catalog_callers
+from smartgw.features.apps.creation_times import CreationTimes
 from smartgw.features.apps.deleted import AppDeletions, with_former_placement
 from smartgw.features.apps.effects import likely_typos, warn_about_omissions
 from smartgw.features.apps.exposure import AccessView, access_view, other_states
@@ -113,6 +114,10 @@ class AppResource(StoredObject, RoutingSettings, AppWrite):
             "a catalog deploys it."
         ),
     )
+    created_at: Time | None = Field(
+        description="Read-only. For an app that version 0.2.0 or earlier has changed, the time of "
+        "that change. Null while NATS is unavailable."
+    )
     last_visited_at: Time | None = Field(
         description="Read-only. When any gateway last admitted a request for the app, to within a "
         "few minutes. Null if none is known."
@@ -150,8 +155,9 @@ _CONFLICT_RESPONSE = ResponseSpec(
 class AppsApi(Endpoints, tag="apps"):
     """Endpoints for registered apps."""
 
-    def __init__(self, context: Context, deletions: AppDeletions) -> None:
+    def __init__(self, context: Context, deletions: AppDeletions, created: CreationTimes) -> None:
         self._context = context
+        self._created = created
         self._deletions = deletions
         self._apps = Records(context, kind=APPS, name="app", shown=self._with_access)
         self._reader = Records(context, kind=APPS, name="app", shown=self._app_json)
@@ -177,6 +183,7 @@ class AppsApi(Endpoints, tag="apps"):
         await self._access.add_to(rows, self._context.state, call.tenants)
         rows[:] = (row for row in rows if row["access"])  # the others were just deleted
         await self._context.visits.update_rows(rows)
+        await self._created.update_rows(rows)
         return reply
 
     @endpoint("GET", "/api/v3/apps/{app_id}", AppResource, versioned=True)
@@ -189,6 +196,7 @@ class AppsApi(Endpoints, tag="apps"):
         reply = self._reader.read(call, app_key(app_id), app_id, cacheable=False)
         await self._access.add_to([reply.body], self._context.state, call.tenants)
         await self._context.visits.update_rows([reply.body])
+        await self._created.update_rows([reply.body])
         return reply
 
     @endpoint(
@@ -225,6 +233,8 @@ class AppsApi(Endpoints, tag="apps"):
         if app_key(app_id) not in state.records:
             for effect in likely_typos(state, app_id):
                 call.intent.warn(state, effect)
+        else:
+            await self._created.refresh([app_id])
 
         def make(current: Record | None) -> App:
             latest = store_of(self._context).state
@@ -288,6 +298,7 @@ class AppsApi(Endpoints, tag="apps"):
             **write_access_config(app.access),
             "status": self._context.extensions.statuses.app(app.app_id).view(),
             "internal": is_internal_app(desired, app.app_id),
+            "created_at": self._created.shown(desired, app.app_id),
             "last_visited_at": self._context.visits.shown(app.app_id),
             "served": [*subdomains, *hostnames],
         }

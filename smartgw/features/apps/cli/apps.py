@@ -110,6 +110,7 @@ def _show(args: argparse.Namespace) -> int:
         "since": status["since"],
         "next": status["next_step"],
         "hosts": hosts["total"] and f"{hosts['healthy']} of {hosts['total']} healthy",
+        "created": app.get("created_at"),
         "last visit": app.get("last_visited_at"),
         "access": f"{access_level(app)}: {app['access']['message']}",
         "callers": _callers(app),

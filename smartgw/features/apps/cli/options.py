@@ -8,7 +8,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
-from smartgw.client.durations import parse_duration
+from smartgw.client.durations import parse_duration, parse_expiry
 from smartgw.client.edits import Option, or_unset
 from smartgw.client.parser import int_in_range, key_value
 from smartgw.features.apps.cli.access import POLICY_HELP, StorePolicy, check_policy_option
@@ -55,6 +55,12 @@ def _units(text: str) -> tuple[str, int]:
     if name not in BUDGET_SCOPES:
         raise ValueError(f"{text!r} must be app=N, caller=N, day=N or month=N")
     return name, int_in_range(1, MAX_PERIOD_UNITS)(units)
+
+
+def _idle_period(text: str) -> int:
+    if text.isdigit():  # whoever means days must not lose the app within seconds
+        raise ValueError(f"{text!r} needs a unit, as in 12h or 7d")
+    return parse_duration(text, high="365d")
 
 
 def _switch(field: str, text: str) -> Option:
@@ -133,6 +139,19 @@ OPTIONS: Final = (
         "DURATION",
         'time without requests after which the app may be stopped until the next one, or "never"',
         or_unset(partial(parse_duration, high="30d"), "never"),
+    ),
+    Option(
+        "expires_at",
+        "DURATION|TIME",
+        'when the app is deleted, such as 7d or 2027-01-31T12:00:00Z, or "never"',
+        or_unset(lambda text: parse_expiry(text).timestamp, "never"),
+        flag="--expires",
+    ),
+    Option(
+        "expire_after",
+        "DURATION",
+        'time without requests after which the app is deleted, or "never"',
+        or_unset(_idle_period, "never"),
     ),
     _switch("plain_http", "whether to also serve the app over plain HTTP"),
     Option(

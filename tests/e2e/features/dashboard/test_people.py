@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from smartgw.proxy.plugins.scrypt import verify_password
+from smartgw.proxy.plugins.scrypt import hash_password, verify_password
 from tests.support.browsers.browser import Chromium
 from tests.support.browsers.dashboard import Dashboard, open_dashboard
 from tests.support.gateways.tenant_gateways import Platform, run_platform
@@ -14,7 +14,7 @@ PASSWORD = "open-sesame-1234"
 
 @pytest.fixture(scope="module")
 def platform() -> Iterator[Platform]:
-    with run_platform() as instance:
+    with run_platform(hostnames=["api.test"]) as instance:
         yield instance
 
 
@@ -83,3 +83,29 @@ async def test_a_public_app_gets_a_password(platform: Platform, chromium: Chromi
         await enter(dashboard, "anna", PASSWORD, "Save password")
         await dashboard.wait_text("Every request needs a password")
     assert list(users(platform, "blog")) == ["anna"]
+
+
+async def test_sharing_a_link_and_setting_an_expiry(platform: Platform, chromium: Chromium) -> None:
+    users = {"anna": hash_password(PASSWORD.encode(), bytes(16))}
+    platform.call_ok("PUT", "policies/team", {"plugins": [{"sign_in": {"users": users}}]})
+    platform.call_ok("PUT", "apps/preview", {"policy": "team"})
+    token, route = platform.gateway.operator_token(), "apps/preview/settings"
+    async with open_dashboard(chromium, platform.gateway, token, route=route) as dashboard:
+        await dashboard.click("Create link")
+        await dashboard.fill("Name", "reviewers")
+        await dashboard.assert_accessible()
+        await dashboard.click("Create link")
+        await dashboard.wait_text("https://api.test/sign-in/link#")
+        await dashboard.click("Done")
+        (link,) = platform.call_ok("GET", "apps/preview/links")["links"]
+        await dashboard.wait_text("reviewers")
+        await dashboard.click(f"Revoke link {link['id']}")
+        await dashboard.click("Revoke link")
+        await dashboard.wait_no_text("reviewers")
+
+        await dashboard.click("Edit settings")
+        await dashboard.fill("Delete after no requests for", "3d")
+        await dashboard.wait_text("--expire-after 3d")
+        await dashboard.click("Save")
+        await dashboard.wait_dialog_closed()
+        assert platform.call_ok("GET", "apps/preview")["expire_after"] == 3 * 86_400

@@ -4,7 +4,9 @@ import json
 import re
 import time
 from collections.abc import Iterator
+from functools import partial
 from html import unescape
+from pathlib import Path
 from typing import Any
 from urllib.parse import urlencode, urlsplit
 
@@ -15,6 +17,7 @@ from smartgw.control.api.responses import rfc3339
 from smartgw.features.sign_in.links.records import MAX_LINKS
 from tests.support.api import issuer
 from tests.support.clients.raw_http import RawResponse
+from tests.support.clusters.federation import Federation
 from tests.support.gateways.gateway import wait_until
 from tests.support.gateways.password_apps import (
     ANNA,
@@ -27,7 +30,7 @@ from tests.support.gateways.password_apps import (
     seen,
     stream,
 )
-from tests.support.gateways.tenant_gateways import Platform, run_platform
+from tests.support.gateways.tenant_gateways import GatewayApi, Platform, run_platform
 
 PAGE = f"{API}/sign-in/link"
 ADMINS = {"sign_in": {"users": {"root": ANNA}}}
@@ -37,7 +40,8 @@ type Link = dict[str, Any]
 @pytest.fixture(scope="module")
 def platform() -> Iterator[Platform]:
     proxy = {"trusted_proxies": ["127.0.0.1/32"]}
-    with run_platform(hostnames=["api.test"], proxy=proxy) as platform:
+    oidc = {"issuer": "https://127.0.0.1:1", "client_id": "unused"}
+    with run_platform(hostnames=["api.test"], proxy=proxy, oidc=oidc) as platform:
         platform.call_ok("PUT", "tenants/acme", {})
         yield platform
 
@@ -183,6 +187,15 @@ def test_a_link_opens_no_other_app_of_its_policy(platform: Platform, client: Cli
     assert seen(colleague.send(f"{front.url}/api")) == SIGNED_IN
 
 
+def test_a_link_replaces_single_sign_on(platform: Platform, client: Client) -> None:
+    app = App(platform)
+    app.set_rules({"domains": ["example.com"]})
+    link = create(app)
+    assert client.send(app.url).status == 401
+    open_link(client, link)
+    assert seen(client.send(app.url)) == [f"Remote-User: link:{link['id']}"]
+
+
 def test_other_sites_cannot_use_the_steps_of_a_link(app: App, client: Client) -> None:
     link = create(app)
     assert post(client, link, origin="https://evil.test").status == 403
@@ -274,7 +287,8 @@ def test_the_commands(
     platform: Platform, app: App, client: Client, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def links(*words: str) -> str:
-        assert main(["links", *words, "--endpoint", platform.url, "--token", issuer.token()]) == 0
+        login = ("--endpoint", platform.url, "--token", issuer.token())
+        assert main(["apps", "links", *words, *login]) == 0
         return capsys.readouterr().out
 
     link = {"url": links("create", app.id, "--name", "auditor", "--expires", "2h").strip()}
@@ -282,3 +296,20 @@ def test_the_commands(
     row = next(line for line in links("list", app.id).splitlines() if "auditor" in line)
     assert "Revoked link" in links("revoke", app.id, row.split()[0])
     assert post(client, link).status == 403
+
+
+@pytest.mark.extended
+def test_a_link_works_in_another_cluster_until_its_app_expires(tmp_path: Path) -> None:
+    settings = {"hostnames": ["api.test"], "proxy": {"trusted_proxies": ["127.0.0.1/32"]}}
+    with Federation(tmp_path, ("c1", "c2"), settings=settings) as clusters:
+        app_id, owner = clusters.app("c2"), clusters.gateways["c2"]
+        clusters.host("c2", app_id)
+        call = partial(GatewayApi(owner).call_ok, token=owner.operator_token())
+        call("PUT", f"apps/{app_id}/rules", {"plugins": [{"sign_in": RULE}]})
+        link = call("POST", f"apps/{app_id}/links?wait=30", {})
+        client, url = Client(clusters.gateways["c1"]), f"https://{clusters.hostname(app_id)}"
+        open_link(client, link)
+        assert seen(client.send(url, method="POST")) == [f"Remote-User: link:{link['id']}"]
+        call("PATCH", f"apps/{app_id}", {"expire_after": 1})
+        wait_until(lambda: post(client, link).status == 403)
+        wait_until(lambda: client.send(url).status == 404)

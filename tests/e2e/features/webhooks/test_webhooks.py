@@ -261,3 +261,14 @@ def test_budgets_report_each_threshold_once_across_a_change_of_leader() -> None:
         assert listed("acme", f"app={host.app}") == [("exhausted", 150), ("ok", 4150)]
         assert listed("acme", f"caller={member['id']}") == [("exhausted", 150)]
         assert listed("beta") == listed("beta", "tenant=acme") == []
+
+
+def test_an_expiry_is_reported_but_a_deletion_is_not(platform: Platform) -> None:
+    with receiving(platform, events=["app"]) as receiver:
+        for app_id, seconds in (("deleted", 3_600), ("expired", 1)):
+            app = {"expire_after": seconds, "labels": {"branch": app_id}}
+            platform.call_ok("PUT", f"apps/{app_id}", app)
+        platform.call_ok("DELETE", "apps/deleted")
+        wait_until(lambda: receiver.events("app.expired"))
+        facts = {"app_id": "expired", "tenant": "default", "reason": "expire_after"}
+        assert receiver.events("app.expired") == [{**facts, "labels": {"branch": "expired"}}]

@@ -57,6 +57,23 @@ export const APP_SETTINGS = [
     placeholder: "Never",
     unset: "never",
   },
+  {
+    name: "expires_at",
+    label: "Delete at",
+    placeholder: "Never",
+    flag: "expires",
+    unset: "never",
+    help: "A time such as 2027-01-31T12:00:00Z.",
+  },
+  {
+    name: "expire_after",
+    label: "Delete after no requests for",
+    placeholder: "Never",
+    unset: "never",
+    format: formatPeriod,
+    parse: parsePeriod,
+    help: "A period such as 12h or 7d.",
+  },
   { name: "plain_http", label: "Also serve plain HTTP", type: "checkbox" },
   { name: "cors_passthrough", label: "The app handles CORS", type: "checkbox" },
   { name: "avoid_bad_hosts", label: "Avoid failing or slow hosts", type: "checkbox" },
@@ -83,6 +100,21 @@ export const APP_SETTINGS = [
     help: "One per line. Their ownership is not verified.",
   },
 ];
+
+/** @type {Record<string, number>} */
+const UNIT_SECONDS = { d: 86_400, h: 3_600, m: 60, s: 1 };
+
+/** @param {number} seconds */
+function formatPeriod(seconds) {
+  const [[unit, size]] = Object.entries(UNIT_SECONDS).filter(([, each]) => seconds % each === 0);
+  return `${seconds / size}${unit}`;
+}
+
+/** @param {string} text The API rejects it if it stays text. */
+function parsePeriod(text) {
+  const [, count, unit] = /^(\d+) ?([dhms])$/.exec(text) ?? [];
+  return unit ? Number(count) * UNIT_SECONDS[unit] : text;
+}
 
 /** @param {string} text */
 function parseCaller(text) {

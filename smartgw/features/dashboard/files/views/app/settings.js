@@ -86,6 +86,7 @@ function generalCard(app) {
       ["Served at", app.served.join(", ") || "None"],
       ...settings.map((setting) => [setting.label, settingText(setting, app)]),
       ["Labels", labelList(app.labels)],
+      ["Created", app.created_at && time(app.created_at)],
       ["Updated", time(app.updated_at)],
     ]),
   );

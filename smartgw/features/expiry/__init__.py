@@ -1,0 +1,1 @@
+"""Deletes the apps and links whose time has come."""
