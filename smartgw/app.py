@@ -1,7 +1,6 @@
 """The composition root: creates the gateway's features and manages their lifecycle.
 
-With one worker, this process serves traffic itself. With several, it supervises the worker
-processes.
+This is the control process. The workers that it supervises serve the traffic.
 """
 
 import logging
@@ -11,6 +10,7 @@ from smartgw.control.context import Context
 from smartgw.control.core import Core, Features
 from smartgw.control.feature import Feature
 from smartgw.control.handover import IncomingHandover, open_listeners
+from smartgw.control.workers.launcher import Launcher
 from smartgw.features.apps.feature import AppsFeature
 from smartgw.features.apps.moves.feature import MovesFeature
 from smartgw.features.certificates.feature import CertificatesFeature
@@ -173,8 +173,8 @@ class SmartGateway:
     """A gateway instance. Create, `start` and `stop` it in the same event loop.
 
     Args:
+        launcher: Starts the workers.
         activated: Sockets inherited from the service manager (socket activation).
-        as_json: Whether workers log in JSON.
         require_ready: Whether a handover fails if it would replace a ready gateway with one that
             is not ready.
     """
@@ -182,15 +182,15 @@ class SmartGateway:
     def __init__(
         self,
         settings: Settings,
+        launcher: Launcher,
         *,
         activated: Sequence[ListeningSocket] = (),
-        as_json: bool = False,
         require_ready: bool = False,
     ) -> None:
         load_kinds()
         self._settings = settings
         self._activated = activated
-        self._as_json = as_json
+        self._launcher = launcher
         self._require_ready = require_ready
         self._core: Core | None = None
 
@@ -213,9 +213,7 @@ class SmartGateway:
         addresses = [address for cls in FEATURES for address in cls.addresses(self._settings)]
         listeners, incoming = await open_listeners(self._settings, self._activated, addresses)
         try:
-            core = self._core = Core(
-                self._settings, listeners, create_features, as_json=self._as_json
-            )
+            core = self._core = Core(self._settings, listeners, create_features, self._launcher)
             if incoming is not None:
                 with predecessor.running():
                     await self._start_components(incoming)

@@ -12,6 +12,7 @@ from smartgw.app import create_features
 from smartgw.control.api.openapi import document
 from smartgw.control.core import Core
 from smartgw.control.handover import open_listeners
+from smartgw.control.workers.launcher import ProcessLauncher
 from smartgw.features.kinds import load_kinds
 from smartgw.settings.model import settings_model
 
@@ -56,7 +57,7 @@ def openapi(*, undocumented: bool = False) -> Json:
         settings = settings_model().model_validate(_SETTINGS)
         listeners, _ = await open_listeners(settings, (), ())
         try:
-            core = Core(settings, listeners, create_features, as_json=False)
+            core = Core(settings, listeners, create_features, ProcessLauncher(as_json=False))
             core.api.collect_routes()
             served = [
                 operation

@@ -3,6 +3,7 @@
 import argparse
 import asyncio
 import gc
+import importlib
 import logging
 import os
 import signal
@@ -13,6 +14,8 @@ from pathlib import Path
 lazy import uvloop
 
 from smartgw.base.os import notify
+from smartgw.base.os.process_list import set_command_line
+from smartgw.cli.worker import run_worker
 from smartgw.client.errors import CommandError
 from smartgw.client.parser import Command, argument
 from smartgw.client.process import cancel_on_signal, log_to_stderr, rate_limit_loop_errors
@@ -21,6 +24,7 @@ from smartgw_hosts.tasks import Tasks
 lazy from smartgw.app import SmartGateway
 lazy from smartgw.base.os.memory import use_one_arena
 lazy from smartgw.cli.config import load_config
+lazy from smartgw.control.workers.launcher import ProcessLauncher
 lazy from smartgw.settings.gateway import Settings
 lazy from smartgw.settings.load import ConfigError
 lazy from smartgw.transport.listeners import ListeningSocket, activated_sockets
@@ -63,9 +67,10 @@ def run(args: argparse.Namespace) -> int:
             f"the configuration has {count} problem{'s' * (count != 1)}\n{error}"
         ) from None
     use_one_arena()  # before logging starts the first thread
-    log_to_stderr(settings.log.level, as_json=args.json, background=True)
     raise_open_file_limit()
     try:
+        launcher = _fork_workers(settings.processes.workers, as_json=args.json)
+        log_to_stderr(settings.log.level, as_json=args.json, background=True)
         inherited_sockets = activated_sockets(os.environ, os.getpid())
         uvloop.run(
             _serve(
@@ -73,7 +78,7 @@ def run(args: argparse.Namespace) -> int:
                 read_settings,
                 inherited_sockets,
                 early_sighups,
-                as_json=args.json,
+                launcher,
                 require_ready=args.require_ready,
             )
         )
@@ -85,13 +90,28 @@ def run(args: argparse.Namespace) -> int:
     return 0
 
 
+def _fork_workers(count: int, *, as_json: bool) -> ProcessLauncher:
+    """Fork the workers once their own modules are loaded, and before the control plane's are."""
+    for module in ("uvloop", "smartgw.proxy.worker.main"):
+        importlib.import_module(module)
+    parent = os.getpid()
+
+    def run_fork() -> int:
+        set_command_line("smartgw", "worker")
+        return run_worker(parent, as_json=as_json)
+
+    launcher = ProcessLauncher(as_json=as_json)
+    launcher.fork(count, run_fork)
+    return launcher
+
+
 async def _serve(
     settings: Settings,
     read_settings: Callable[[], Settings],
     inherited_sockets: Sequence[ListeningSocket],
     early_sighups: Sequence[int],
+    launcher: ProcessLauncher,
     *,
-    as_json: bool,
     require_ready: bool = False,
 ) -> None:
     """Run a gateway until it shuts down.
@@ -104,7 +124,7 @@ async def _serve(
     cancel_on_signal()
     rate_limit_loop_errors(_log)
     gateway = SmartGateway(
-        settings, activated=inherited_sockets, as_json=as_json, require_ready=require_ready
+        settings, launcher, activated=inherited_sockets, require_ready=require_ready
     )
     tasks = Tasks()
 
@@ -115,6 +135,7 @@ async def _serve(
 
     try:
         await gateway.start()
+        launcher.lower_own_priority()
         sys.dont_write_bytecode = True  # a later import must not write to a stalled disk
         tasks.when(reload_requested, lambda: _reload(gateway, read_settings), name="file reload")
         on_shutdown_signal(lambda number: tasks.once(_drain(gateway, number), name="shutdown"))
@@ -140,7 +161,7 @@ async def _drain(gateway: SmartGateway, number: int) -> None:
 
 async def _reload(gateway: SmartGateway, read_settings: Callable[[], Settings]) -> None:
     try:
-        # Read the files in a thread, so that traffic is not blocked.
+        # Read the files in a thread, because a disk can stall.
         await gateway.reload(await asyncio.to_thread(read_settings))
     except (ConfigError, OSError) as error:
         _log.error(

@@ -14,7 +14,6 @@ from smartgw.control.api.access import Admission
 from smartgw.control.api.application import Api
 from smartgw.control.api.audit import Audit
 from smartgw.control.api.authentication import Credentials, Operator
-from smartgw.control.api.direct_queries import DirectQueries
 from smartgw.control.api.server import ApiListeners
 from smartgw.control.context import Context
 from smartgw.control.credential_use import CredentialUse
@@ -35,7 +34,8 @@ from smartgw.control.status import GatewayHealth
 from smartgw.control.sync.acks import AckTracker
 from smartgw.control.sync.applier import ChangeApplier
 from smartgw.control.visits import Visits
-from smartgw.control.workers.data_plane import create_data_plane
+from smartgw.control.workers.data_plane import DataPlane
+from smartgw.control.workers.launcher import Launcher
 from smartgw.proxy.auth.jwt import Caller, CredentialRefusal
 from smartgw.proxy.worker import topics
 from smartgw.proxy.worker.data_plane import ProcessConfig, own_endpoints
@@ -80,7 +80,7 @@ class Core(Context):
     Args:
         listeners: The listening sockets, which `stop` closes.
         create_features: Called once the services that do not depend on features exist.
-        as_json: Whether workers log in JSON.
+        launcher: Starts the workers.
     """
 
     features: Sequence[Feature]
@@ -90,14 +90,13 @@ class Core(Context):
         settings: Settings,
         listeners: Listeners,
         create_features: Callable[[Context], Features],
-        *,
-        as_json: bool,
+        launcher: Launcher,
     ) -> None:
         self.settings = settings
         self.listeners = listeners
         self.started_at = time.time()
         self.tasks = Tasks()
-        self._as_json = as_json
+        self._launcher = launcher
         self.changes = ChangeFeed()
         self._refuse_timer: asyncio.TimerHandle | None = None
         self._has_plane = False
@@ -213,7 +212,7 @@ class Core(Context):
         return self.extensions.lost_quorum() or super().lost_quorum()
 
     async def load(self, incoming: IncomingHandover | None) -> None:
-        """Create the data planes.
+        """Create the data plane, without starting its workers.
 
         Args:
             incoming: The connection to the running gateway that this process will replace.
@@ -227,16 +226,14 @@ class Core(Context):
             own=endpoints,
             limit_table=self.handover.limit_table,
         )
-        plane = self.data_plane = create_data_plane(
+        plane = self.data_plane = DataPlane(
             self.settings,
             self.listeners.public,
             process,
+            self._launcher,
             api,
             challenge=self._challenge,
-            as_json=self._as_json,
         )
-        self._direct_queries = DirectQueries(plane.local.proxy, self.api)
-        plane.local.proxy.serve_api_directly(self._direct_queries.take)
         self._has_plane = True
         plane.handlers.handle(topics.ISSUER_KEYS, lambda key: self.credentials.issuer_keys(*key))
         plane.local.start()
@@ -335,7 +332,6 @@ class Core(Context):
         await self.nats_client.stop()
         if self._has_plane:
             await self.data_plane.local.stop()
-            await self._direct_queries.stop()
         if self.handover.limit_table is not None:
             os.close(self.handover.limit_table)
             self.handover.limit_table = None

@@ -18,7 +18,7 @@ _log = logging.getLogger(__name__)
 
 
 def open_limit_table(settings: Settings, incoming: IncomingHandover | None) -> int | None:
-    """Return the descriptor of a `SharedTable`, or None if the gateway runs without one.
+    """Return the descriptor of a `SharedTable`, which only several workers need.
 
     The previous process's table is reused if it is compatible, so that an upgrade keeps the counts.
     """

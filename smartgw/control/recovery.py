@@ -1,8 +1,6 @@
-"""Replaces a process that stays full, whatever has filled it.
+"""Replaces a worker that stays full, whatever has filled it.
 
-The control process kills a full worker. If the gateway's only process is full, it fails its
-liveness check, and whatever runs the gateway replaces it. The record of a replacement is kept in
-`state.dir`, so that the next process can report it.
+The record of a replacement is kept in `state.dir`, so that it outlasts a restart of the gateway.
 """
 
 import logging
@@ -13,10 +11,9 @@ from typing import Final
 
 from pydantic import TypeAdapter
 
-from smartgw.base.os import notify
 from smartgw.base.os.saved_value import SavedValue
 from smartgw.control.health.problems import MEMORY_FULL, PROCESS_REPLACED
-from smartgw.control.workers.data_plane import OWN_PROCESS, DataPlane
+from smartgw.control.workers.data_plane import DataPlane
 from smartgw.telemetry.problem import Finding
 from smartgw.transport.downstream.fullness import FullCause, Fullness
 
@@ -46,7 +43,7 @@ class Replacement:
 
     Attributes:
         time: The Unix time.
-        process: The worker's number, or `OWN_PROCESS`.
+        process: The worker's number. Versions up to 0.2.0 stored 0 for a gateway's only process.
     """
 
     time: float
@@ -87,16 +84,10 @@ class MemoryRecovery:
             default=[],
             decode=_RECORDS.validate_json,
             encode=_RECORDS.dump_json,
-            sync=False,  # the process is about to be killed
+            sync=False,
         )
         self._replacements = self._file.load()
         self._stuck: Mapping[int, Fullness] = {}
-        self._own_replacement: Replacement | None = None
-
-    @property
-    def is_alive(self) -> bool:
-        """False while this process is waiting to be replaced."""
-        return self._own_replacement is None
 
     async def check(self, plane: DataPlane, wall_time: float) -> None:
         """Replace the processes that have been full for too long."""
@@ -114,22 +105,15 @@ class MemoryRecovery:
             for process, fullness in full.items()
             if fullness.seconds >= replacement_delay(process, fullness.cause, self._replacements)
         }
-        if due:
-            self._end_probation()
-        own = due.pop(OWN_PROCESS, None)
-        has_liveness_changed = (own is None) != self.is_alive
+        if not due:
+            return
+        self._end_probation()
         for process, replacement in due.items():
             _log.error("%s; replacing it", _describe(process, replacement.fullness))
             self._replacements.append(replacement)
             plane.replace_worker(process)
-        if due or has_liveness_changed:
-            self._file.save([*self._replacements, *([own] if own else [])])
-            await self._file.flush()
-        self._own_replacement = own
-        if own is not None and has_liveness_changed:
-            description = _describe(OWN_PROCESS, own.fullness)
-            _log.error("%s; failing the liveness check, so that it gets replaced", description)
-            notify.send("WATCHDOG=trigger")
+        self._file.save([*self._replacements])
+        await self._file.flush()
 
     async def close(self) -> None:
         """Leave the file to the next process."""
@@ -143,7 +127,7 @@ class MemoryRecovery:
         """Yield the processes that are full now, and the last hour's replacements."""
         if self._stuck:
             process, fullness = next(iter(self._stuck.items()))
-            facts = {"why": _describe(process, fullness), "next": _advice(process, fullness)}
+            facts = {"why": _describe(process, fullness), "next": _advice(fullness)}
             yield Finding(MEMORY_FULL, facts)
         if recent := self._since(wall_time - _REPORT_SECONDS):
             last = recent[-1]
@@ -156,7 +140,7 @@ class MemoryRecovery:
 
 
 def _name(process: int) -> str:
-    return "the gateway process" if process == OWN_PROCESS else f"worker {process}"
+    return f"worker {process}" if process else "the gateway process"
 
 
 def _describe(process: int, fullness: Fullness) -> str:
@@ -166,17 +150,11 @@ def _describe(process: int, fullness: Fullness) -> str:
     )
 
 
-def _advice(process: int, fullness: Fullness) -> str:
+def _advice(fullness: Fullness) -> str:
     if fullness.cause is FullCause.CONFIGURATION:
-        advice = (
-            "A restart would not help. Give the gateway more memory, or raise limits.memory_mib if "
-            f"it is set, so that each process gets about {2 * fullness.used >> 20} MiB."
-        )
-        is_worker = process != OWN_PROCESS
-        return f"{advice} Using fewer workers also gives each more." if is_worker else advice
-    if process == OWN_PROCESS:
         return (
-            "Wait a minute for the process to be replaced. In a manual setup without systemd or a "
-            "liveness probe on /healthz, restart the gateway yourself."
+            "A restart would not help. Give the gateway more memory, or raise limits.memory_mib if "
+            f"it is set, so that each process gets about {2 * fullness.used >> 20} MiB. If there "
+            "are several workers, using fewer also gives each more."
         )
     return "Wait a few seconds for the worker to be replaced."

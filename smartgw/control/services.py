@@ -169,7 +169,7 @@ class Services:
             purpose: appears in the connection's name.
             on_state: called with True after a connect and with False after a disconnect.
         """
-        return self.nats.connection(purpose, lambda: self.data_plane.local.flush_writes(), on_state)
+        return self.nats.connection(purpose, on_state)
 
     def lost_quorum(self) -> LostQuorum | None:
         """Return the explanation for operators, if changes are blocked for lack of a quorum."""

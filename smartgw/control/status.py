@@ -160,19 +160,18 @@ def _sections(context: Services, counters: Counters) -> dict[str, Any]:
         },
         "access_log": {"written": written, "dropped": dropped},
     }
-    if workers := context.data_plane.slots:
-        sections["workers"] = [
-            {
-                "number": worker.number,
-                "pid": worker.pid,
-                "replica_id": worker.replica_id,
-                "serving": worker.serving.is_set(),
-                "restarts": worker.restarts.count,
-                "connections": worker.report.connections,
-                "memory": worker.memory,
-            }
-            for worker in workers
-        ]
+    sections["workers"] = [
+        {
+            "number": worker.number,
+            "pid": worker.pid,
+            "replica_id": worker.replica_id,
+            "serving": worker.serving.is_set(),
+            "restarts": worker.restarts.count,
+            "connections": worker.report.connections,
+            "memory": worker.memory,
+        }
+        for worker in context.data_plane.slots
+    ]
     return sections
 
 
@@ -245,8 +244,18 @@ def _families(context: Services) -> Iterable[Family]:
         "Access log lines dropped because they could not be written in time.",
         dropped,
     )
-    if workers := context.data_plane.slots:
-        yield from _worker_families(workers)
+    lag = context.data_plane.lag
+    yield gauge(
+        "smartgw_event_loop_lag_seconds",
+        "Maximum event loop lag of a worker in the last 10 seconds.",
+        lag.recent(time.monotonic()),
+    )
+    yield gauge(
+        "smartgw_event_loop_lag_max_seconds",
+        "Maximum event loop lag of a worker since the gateway started.",
+        lag.maximum,
+    )
+    yield from _worker_families(context.data_plane.slots)
 
 
 def _field_family(name: str, spec: Mapping[str, str], value: Any) -> Family:

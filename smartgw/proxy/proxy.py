@@ -186,10 +186,6 @@ class Proxy(ExchangeHandler):
         """Send requests for the gateway's own hostnames to `vhost`. None turns the API off."""
         self.targets.own_vhost = vhost
 
-    def serve_api_directly(self, take: Callable[[Exchange], bool]) -> None:
-        """Offer the API's requests to `take` first. See `Targets.answer_directly`."""
-        self.targets.answer_directly = take
-
     def set_platform_plugins(self, plugins: tuple[PluginEntry, ...] | None) -> None:
         """Set the plugins of all apps. None means that they failed to load, so requests fail."""
         self.filters.platform = plugins

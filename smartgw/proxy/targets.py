@@ -33,7 +33,7 @@ from smartgw.routing.clusters.placement import ANYWHERE, Place, is_behind, place
 from smartgw.routing.clusters.view import ClusterView, Mode
 from smartgw.routing.consumer import CallerRefusal
 from smartgw.routing.snapshot import BALANCED, Snapshot, VirtualHost
-from smartgw.transport.exchange import SAFE_METHODS, Exchange, Sent
+from smartgw.transport.exchange import SAFE_METHODS, Exchange
 from smartgw.transport.exchange_handler import ExchangeHandler
 from smartgw.transport.headers import ONE_SPELLING
 from smartgw.transport.upstream.peer_pool import PeerPools
@@ -61,8 +61,6 @@ class Targets(TargetSource):
         snapshot: the routing table for new requests.
         view: the cluster view for new requests.
         own_vhost: the virtual host of the gateway's API, or None if it is disabled.
-        answer_directly: starts answering a request for that API without a connection, and returns
-            whether it has. None in a process that does not run the API.
         base_domains: the base domains, in configuration order.
         fence: stops the writes of apps whose owner is in doubt.
         selectors: indexed by `VirtualHost.selector`.
@@ -93,7 +91,6 @@ class Targets(TargetSource):
         self.snapshot = Snapshot()
         self.view = ClusterView(Mode.NONE, cluster)
         self.own_vhost: VirtualHost | None = None
-        self.answer_directly: Callable[[Exchange], bool] | None = None
         self.base_domains: tuple[bytes, ...] = ()
         self.fence = WriteFence(handler, self.pools.loop.time, self._hold)
         self.visits = OpenVisits()
@@ -113,13 +110,7 @@ class Targets(TargetSource):
             # The gateway's own API has no routes or owner, and its requests are not retried.
             exchange.target = vhost
             exchange.stop_buffering()
-            if self.answer_directly is not None and self.answer_directly(exchange):
-                # Logs and counts show it like any other request that the API has received.
-                exchange.pool = self.pools.pool_for(vhost.hosts[0])
-                exchange.pool.outstanding += 1
-                exchange.sent = Sent.FULL
-            else:
-                self.router.dispatch(exchange)
+            self.router.dispatch(exchange)
             return
         config = vhost.config
         routed = exchange.routed

@@ -19,7 +19,7 @@ _RECOVERY_SECONDS = 15.0
 
 
 def create_nats_client(
-    settings: Settings, purpose: str, before: Callable[[], None], on_state: Callable[[bool], None]
+    settings: Settings, purpose: str, on_state: Callable[[bool], None]
 ) -> NatsClient:
     """Create a NATS client without starting it. `purpose` is included in the connection name."""
     seed = settings.nats.nkey_seed_file
@@ -35,7 +35,6 @@ def create_nats_client(
         else None,
         tls=(lambda: trusting(ca)) if ca else None,
         on_state=on_state,
-        before_batch=before,
         # A machine's own server listens on loopback for as long as no other machine needs it.
         is_local=has_address,
     )

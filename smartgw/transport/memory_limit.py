@@ -30,8 +30,6 @@ _MIN_WORKER_BYTES: Final = 160 << 20
 processes share.
 """
 _IDLE_BYTES: Final = 64 << 20
-_IDLE_GATEWAY_BYTES: Final = 136 << 20
-"""What a gateway's only process takes without any records, once it has served its API."""
 _CONFIG_SHARE: Final = 0.8
 """Above this share of its limit, a process starts to close connections."""
 _MIN_CONFIG_BYTES: Final = 16 << 20
@@ -83,10 +81,9 @@ class MemoryLimit:
         """How many bytes it may take to decode a change, or to parse the rules in it."""
         return max(_MIN_CHECK_BYTES, self.per_process // 5)
 
-    def config_bytes(self, workers: int) -> int:
+    def config_bytes(self) -> int:
         """Return how many bytes the configuration may take before a process sheds any load."""
-        idle = _IDLE_GATEWAY_BYTES if workers == 1 else _IDLE_BYTES
-        return max(_MIN_CONFIG_BYTES, int(self.per_process * _CONFIG_SHARE) - idle)
+        return max(_MIN_CONFIG_BYTES, int(self.per_process * _CONFIG_SHARE) - _IDLE_BYTES)
 
     def connections(self, limits: LimitsConfig) -> tuple[int, CapacityLimit]:
         """Return a process's maximum number of client connections, and the limit that sets it."""
@@ -154,7 +151,7 @@ def memory_limit(settings: Settings) -> MemoryLimit:
     # A resource limit applies to each process separately, so it is not divided.
     address_space = memory.address_space_limit()
     if address_space is not None and address_space < limit.per_process:
-        total = min(limit.total, address_space * _process_count(workers))
+        total = min(limit.total, address_space * (workers + 1))
         return MemoryLimit(total, address_space, MemorySource.ADDRESS_SPACE)
     return limit
 
@@ -167,10 +164,5 @@ def _without_reserve(size: int) -> int:
 
 def _divide(total: int, workers: int, source: MemorySource) -> MemoryLimit:
     """Give each process an equal part of `total` bytes, but enough for a worker to serve."""
-    equal_part = total // _process_count(workers)
+    equal_part = total // (workers + 1)  # with the control process
     return MemoryLimit(total, max(equal_part, min(total, _MIN_WORKER_BYTES)), source)
-
-
-def _process_count(workers: int) -> int:
-    """Return the number of processes. Only several workers need a control process."""
-    return workers + 1 if workers > 1 else 1

@@ -38,7 +38,7 @@ from tests.bench.customers_report import (
     Readings,
     Timed,
 )
-from tests.bench.customers_stage import Platform, peak_mib, process_cpu, wait_for
+from tests.bench.customers_stage import Platform, process_cpu, wait_for
 from tests.support.samples.customers import Customer, customers_state
 
 CUSTOMER = Customer(7)
@@ -69,7 +69,7 @@ def _cost(platform: Platform, pid: int, action: Callable[[], object]) -> Cost:
 
 def _metered(platform: Platform, action: Callable[[], object]) -> Cost:
     pid = platform.gateway_pid()
-    with platform.stalls.running(pid):
+    with platform.stalls.running(platform.worker_pid()):
         return _cost(platform, pid, action)
 
 
@@ -94,7 +94,7 @@ def first_start(platform: Platform) -> Readings:
     return {
         "First start: time until it serves": Reading(seconds, "s"),
         "First start: CPU time until it serves": Reading(cpu, "s"),
-        "First start: memory until it serves": Reading(peak_mib(platform.gateway_pid()), "MiB"),
+        "First start: memory until it serves": Reading(platform.gateway_peak_mib(), "MiB"),
     }
 
 
@@ -120,7 +120,7 @@ def crash(platform: Platform) -> Readings:
 
 def restart(platform: Platform) -> Readings:
     """Measure a crash, the work that follows while the hosts connect, and the memory then."""
-    first_peak = peak_mib(platform.gateway_pid())
+    first_peak = platform.gateway_peak_mib()
     readings = crash(platform)
 
     def finish() -> None:
@@ -167,7 +167,7 @@ def memory(platform: Platform, earlier_peak: float = 0.0) -> Readings:
         pass
     return {
         CHARGED_MEMORY: Reading(ledger.total_memory / _SAMPLED_CUSTOMERS / 1_024, "KiB"),
-        GATEWAY_MEMORY: Reading(max(earlier_peak, peak_mib(platform.gateway_pid())), "MiB"),
+        GATEWAY_MEMORY: Reading(max(earlier_peak, platform.gateway_peak_mib()), "MiB"),
         MACHINE_MEMORY: Reading(platform.machine_mib(), "MiB"),
     }
 
@@ -389,7 +389,7 @@ def calls(platform: Platform) -> Costs:
     costs: dict[Timed, Cost] = {}
     platform.add_own_hosts(range(CUSTOMER.number, CUSTOMER.number + 1))
     pid = platform.gateway_pid()
-    with platform.stalls.running(pid):
+    with platform.stalls.running(platform.worker_pid()):
         for role, token in tokens.items():
             caller = _Caller(platform, role, token)
             before = process_cpu(pid)

@@ -122,7 +122,7 @@ def capacity(columns: Mapping[int, Readings], machine_mib: int) -> int:
         MACHINE_MEMORY: machine_mib - _SYSTEM_MIB,
     }
     limit_bytes = _MEMORY_LIMITS[machine_mib] << 20
-    admitted = MemoryLimit(limit_bytes, limit_bytes, MemorySource.MACHINE).config_bytes(workers=1)
+    admitted = MemoryLimit(limit_bytes, limit_bytes // 2, MemorySource.MACHINE).config_bytes()
     counts = [admitted / (columns[max(columns)][CHARGED_MEMORY].value * 1_024)]
     for row, limit in allowed.items():
         points = [(size, columns[size][row].value) for size in sorted(columns)]

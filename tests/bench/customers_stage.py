@@ -151,8 +151,12 @@ def wait_for(description: str, condition: Callable[[], object], interval: float 
 
 
 def process_cpu(pid: int) -> float:
-    """Return the CPU seconds of a process, including its threads that have ended."""
-    return time.clock_gettime((~pid << 3) | 2)  # what clock_getcpuclockid(3) returns
+    """Return the CPU seconds of a process and its children, including threads that have ended."""
+    total = 0.0
+    for each in proc.tree(pid):
+        with contextlib.suppress(OSError):
+            total += time.clock_gettime((~each << 3) | 2)  # what clock_getcpuclockid(3) returns
+    return total
 
 
 def peak_mib(pid: int) -> float:
@@ -266,6 +270,15 @@ class Platform:
                 if installation.role(pid) == "gateway":
                     return pid
         return 0
+
+    def worker_pid(self) -> int:
+        """Return the process that serves visitors, which old versions do in their only process."""
+        pids = proc.tree(self.gateway_pid())
+        return next((pid for pid in pids if installation.role(pid) == "worker"), pids[0])
+
+    def gateway_peak_mib(self) -> float:
+        """Return the sum of the highest RSS of the gateway's processes."""
+        return sum(map(peak_mib, {self.gateway_pid(), self.worker_pid()}))
 
     def run(self, *words: str) -> Finished:
         """Run a command on the machine."""

@@ -89,7 +89,7 @@ def start_machine(
 def role(pid: int) -> str:
     """Return what a process does, such as "gateway" or "nats-server"."""
     words = Path(f"/proc/{pid}/cmdline").read_text().replace("\0", " ").split()
-    if words[0] != sys.executable:
+    if words[0] not in (sys.executable, "smartgw"):
         return Path(words[0]).name
     return next((_ROLES[word] for word in words if word in _ROLES), "supervisor")
 

@@ -1,4 +1,4 @@
-"""Measures how long a gateway's event loop is kept from its timers.
+"""Measures how long a worker's event loop is kept from its timers.
 
 A stall is the time between two turns of a short timer, or the CPU time that the process has used
 meanwhile if that is less, so that waiting for a busy core does not count. The gateway loads
@@ -23,7 +23,7 @@ _TIMEOUT = 120.0
 SOURCE = f"""
 import sys
 
-if "serve" in sys.orig_argv:
+if {{"serve", "worker"}} & {{*sys.orig_argv}}:
     import asyncio, mmap, os, signal, struct, time
 
     with open(os.path.join(os.path.dirname(__file__), "stall"), "r+b") as file:
@@ -58,11 +58,11 @@ class StallMeter:
             self._shared = mmap.mmap(file.fileno(), _SIZE)
 
     @contextmanager
-    def running(self, gateway_pid: int) -> Iterator[None]:
-        """Run the timer in a gateway whose event loop has started. The timer itself costs CPU."""
+    def running(self, worker_pid: int) -> Iterator[None]:
+        """Run the timer in a worker whose event loop has started. The timer itself costs CPU."""
         self._shared[_WANTED] = 1
         self._shared[_RUNNING] = 0
-        os.kill(gateway_pid, _SIGNAL)
+        os.kill(worker_pid, _SIGNAL)
         self._wait_for(1)
         self.take()
         try:

@@ -31,6 +31,7 @@ from tests.chaos.topology import (
     HOSTS,
     MEMBERS,
     MOVED_APPS,
+    WITH_WORKERS,
 )
 from tests.support.gateways.gateway import wait_until
 
@@ -255,7 +256,9 @@ class Nemesis:
         pids = [pid]
         if role == "gateway":  # During a handover, an older process still does the work.
             processes = find_processes(self._installation[step.machine])
-            pids += [other for its_role, other in processes if its_role == role]
+            # On one machine, the workers go on without their control process.
+            roles = (role,) if step.machine == WITH_WORKERS else (role, "worker")
+            pids += [other for its_role, other in processes if its_role in roles]
             signal_all(pids, signal.SIGSTOP)
         deadline = time.monotonic() + step.duration
         process = Path(f"/proc/{pid}")

@@ -1,4 +1,4 @@
-"""Removes secrets from this process's arguments, which every user can list with `ps`.
+"""Changes this process's arguments, which every user can list with `ps`.
 
 The system reads the arguments from the process's own memory, so they are overwritten there.
 `sys.argv` is a copy, and keeps its values.
@@ -7,6 +7,8 @@ The system reads the arguments from the process's own memory, so they are overwr
 import os
 import sys
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from pathlib import Path
 from typing import Final
 
 from smartgw.base.redaction import hide_secrets
@@ -23,6 +25,14 @@ def hide_own_secrets() -> None:
     if masked != command:
         interpreter = [os.fsencode(word) for word in sys.orig_argv[: -len(command)]]
         overwrite_arguments([*interpreter, *command], [*interpreter, *masked])
+
+
+def set_command_line(*words: str) -> None:
+    """Give a forked process a command line of its own, no longer than its parent's (Linux)."""
+    with suppress(OSError):
+        shown = Path("/proc/self/cmdline").read_bytes().removesuffix(b"\0")
+        wanted = "\0".join(words).encode()
+        overwrite_arguments([shown], [wanted.ljust(len(shown), b"\0")])
 
 
 def mask_secrets(arguments: Sequence[bytes]) -> Iterator[bytes]:

@@ -67,10 +67,6 @@ class Admission:
         """
         return contextlib.nullcontext(unmetered)
 
-    def count_read(self, caller: Caller) -> contextlib.AbstractContextManager[None]:
-        """Like `within_quotas`, for a read by an `AccessGuard.ordinary_caller`."""
-        return contextlib.nullcontext()
-
 
 type Authenticator = Callable[[web.Request], Caller | None]
 
@@ -148,16 +144,6 @@ class AccessGuard:
             if rejection is not None:
                 raise rejection
         return caller
-
-    def ordinary_caller(self, authorization: str) -> Caller | None:
-        """Return a caller who may call any `SIGNED_IN` read without a scope, or else None.
-
-        None is no verdict, and is not counted. `admit` and `authorize` decide on such a request.
-        """
-        caller = self._credentials.identify((authorization,))
-        if caller is None or self._credentials.is_stale or _is_narrow(caller.permissions):
-            return None
-        return _as_controller(caller, None) if caller.role is Role.SERVICE else caller
 
     async def authorize(self, request: web.Request, operation: Operation, caller: Caller) -> None:
         """Raise ApiError if the caller's permissions do not cover an operation."""

@@ -91,7 +91,7 @@ class Api:
         self.admission = admission
         self._authenticate_gateway = authenticate_gateway
         self.metering = DnsQuota(
-            lambda: context.data_plane.local.proxy.limits.meter,
+            lambda: context.data_plane.meter,
             lambda: context.settings.rate_limits,
             self._rates,
         )

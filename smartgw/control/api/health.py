@@ -36,7 +36,7 @@ from smartgw.telemetry.metrics import Family
 class Alive(Model):
     """Whether the process should keep running."""
 
-    status: Literal["alive", "memory_full"]
+    status: Literal["alive"]
 
 
 class StateDigest(Model):
@@ -232,7 +232,6 @@ class HealthApi(Endpoints, tag="health"):
         "GET",
         "/healthz",
         ResponseSpec(200, "The process is alive.", Alive),
-        ResponseSpec(503, "The process stays out of memory, and should be restarted.", Alive),
         access=Access.OPEN,
     )
     async def healthz(self, call: ApiRequest) -> Reply:
@@ -240,8 +239,6 @@ class HealthApi(Endpoints, tag="health"):
 
         Intended for process supervisors. Use `/readyz` to decide whether to send traffic.
         """
-        if not self._gateway.recovery.is_alive:
-            return Reply({"status": "memory_full"}, 503)
         return Reply({"status": "alive"})
 
     @endpoint(

@@ -6,7 +6,6 @@ A query is charged to all of its budgets atomically. Other requests to these pat
 import math
 import time
 from collections.abc import Callable, Sequence
-from typing import Protocol
 
 from aiohttp import web
 
@@ -18,9 +17,9 @@ from smartgw.control.api.responses import (
     RATE_LIMIT_HEADERS,
     ApiError,
     ApiRateLimitHeaders,
-    RequestState,
     rate_limited,
 )
+from smartgw.control.workers.query_meter import WorkerMeter
 from smartgw.proxy.auth.jwt import Caller, Role
 from smartgw.proxy.limits.budgets import Budget, Charged, Refused, outcome
 from smartgw.proxy.limits.meter import Meter
@@ -89,15 +88,6 @@ CLIENT = web.RequestKey("client", str)
 """The client's address."""
 
 
-class MeteredCall(Protocol):
-    """What the handler of a metered GET may use of an `ApiRequest`. See `DirectQueries`."""
-
-    @property
-    def request(self) -> RequestState: ...
-    @property
-    def caller(self) -> Caller | None: ...
-
-
 class DnsQuota:
     """Charges DNS API callers against their budgets.
 
@@ -106,7 +96,7 @@ class DnsQuota:
 
     def __init__(
         self,
-        meter: Callable[[], Meter],
+        meter: Callable[[], Meter | WorkerMeter],
         rates: Callable[[], RateLimitsConfig],
         services: ServiceRates,
     ) -> None:
@@ -115,7 +105,7 @@ class DnsQuota:
         self._services = services
         self._budgets = QueryBudgets(rates())
 
-    async def charge(self, request: RequestState, caller: Caller, units: int) -> None:
+    async def charge(self, request: web.Request, caller: Caller, units: int) -> None:
         """Charge the caller for `units` DNS queries.
 
         Raises:
@@ -149,7 +139,7 @@ class DnsQuota:
         if isinstance(refused, Refused):
             raise _rate_limit_error(budgets, refused)
 
-    async def charge_failure(self, request: RequestState) -> None:
+    async def charge_failure(self, request: web.Request) -> None:
         """Charge one unit for a failed request, unless it is charged. Raises ApiError with 429."""
         if request.get(CHARGED):
             return
@@ -169,7 +159,7 @@ class DnsQuota:
         if isinstance(result, Refused):
             raise _rate_limit_error(budgets, result)
 
-    def _charge_service(self, request: RequestState, caller: Caller, units: int) -> None:
+    def _charge_service(self, request: web.Request, caller: Caller, units: int) -> None:
         request[RATE_LIMIT_HEADERS], refused = self._services.charge(caller, units)
         if refused is not None:
             # A batch that exceeds the limit itself is charged as one invalid request.

@@ -26,8 +26,6 @@ _log = logging.getLogger(__name__)
 
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
-RequestState = MutableMapping[Any, Any]
-"""What is known about a request, by `web.RequestKey`. A `web.Request` is such a mapping."""
 REQUEST_ID = web.RequestKey("request_id", str)
 """The request id, for logs."""
 IS_INTERNAL = web.AppKey("is_internal", bool)
@@ -54,14 +52,14 @@ _ACCOUNT = web.RequestKey("account", str)
 _STATIC_CHUNK_BYTES: Final = 64 << 10
 
 
-def set_caller(request: RequestState, caller: Caller) -> None:
+def set_caller(request: web.Request, caller: Caller) -> None:
     """Note the authenticated caller. The response to a session counts as anonymous."""
     request[CALLER] = caller
     if caller.role is not Role.SESSION:
         set_account(request, caller.permissions.tenants)
 
 
-def set_account(request: RequestState, tenants: frozenset[str] | None) -> None:
+def set_account(request: web.Request, tenants: frozenset[str] | None) -> None:
     """Have the data path count the response toward these tenants (None: the platform).
 
     Without this call, it counts as anonymous. See `smartgw.proxy.api_responses`.
@@ -270,7 +268,7 @@ async def catch_errors[T](
 
 
 def add_standard_headers(
-    headers: MutableMapping[str, str], request: RequestState, *, internal: bool
+    headers: MutableMapping[str, str], request: web.Request, *, internal: bool
 ) -> None:
     """Add the standard response headers. `internal`: the request came to the internal listener."""
     headers["X-Request-Id"] = request[REQUEST_ID]
@@ -287,7 +285,7 @@ def add_standard_headers(
     headers["Server"] = "smartgw"
 
 
-def rate_limit_lines(request: RequestState) -> list[bytes]:
+def rate_limit_lines(request: web.Request) -> list[bytes]:
     """Return the rate limit header lines, if the API has charged the request itself."""
     lines: list[bytes] = []
     if RATE_LIMIT_HEADERS in request:

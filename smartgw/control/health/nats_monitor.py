@@ -110,11 +110,9 @@ class NatsMonitor:
         self._is_suspect = False
         self._tasks = Tasks()
 
-    def connection(
-        self, purpose: str, before: Callable[[], None], on_state: Callable[[bool], None]
-    ) -> NatsClient:
+    def connection(self, purpose: str, on_state: Callable[[bool], None]) -> NatsClient:
         """Create a NATS connection that automatically moves away from partitioned servers."""
-        client = create_nats_client(self._settings, purpose, before, on_state)
+        client = create_nats_client(self._settings, purpose, on_state)
         self._connections.append(client)
         return client
 

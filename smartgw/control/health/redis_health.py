@@ -53,7 +53,7 @@ class RedisHealth:
         a problem only if they add up to that wait, or have made such a call fail.
         """
         # The control process counts too, because it rate limits API requests.
-        total = 1 if self._workers == 1 else self._workers + 1
+        total = self._workers + 1
         disconnected = counters.redis_disconnected
         rejected = self._rejected.increase(counters.budget_check_failures, now)
         downtime = self._downtime.update(now, is_down=bool(disconnected))
@@ -62,7 +62,7 @@ class RedisHealth:
             if rejected:
                 calls = pluralize(rejected, "request")
                 effect = f"{calls} with a budget got 503 in the last minute."
-            affected = f"{disconnected} of {total} processes" if total > 1 else "the gateway"
+            affected = f"{disconnected} of {total} processes"
             facts = {
                 "effect": effect,
                 "why": f"{self._servers} is not responding",

@@ -8,16 +8,17 @@ when the channel has room.
 import asyncio
 import contextlib
 import logging
-import os
-import socket
-import sys
+import time
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from smartgw.control.workers.launcher import Launcher, WorkerProcess
+from smartgw.control.workers.loop_lag import Lag
 from smartgw.proxy.worker.channel import (
+    LIMIT_TABLE,
     Ack,
     CallRequest,
     CallResponse,
@@ -217,10 +218,11 @@ class PoolState:
     api: str | None
     process: ProcessConfig
     listeners: Sequence[ListeningSocket]
-    as_json: bool
+    launcher: Launcher
     handlers: Handlers
     retained: dict[Topic[Any], Retained] = field(default_factory=dict)
     traffic: TrafficCounts = field(default_factory=TrafficCounts)
+    lag: Lag = field(default_factory=Lag)
     retiring: bool = False
     accepting: bool = False
     stopped: bool = False
@@ -265,8 +267,9 @@ class WorkerSlot:
         self.restarts = RestartBackoff()
         self.report = self.exited = _empty_report()
         self._pool = pool
-        self._process: asyncio.subprocess.Process | None = None
+        self._process: WorkerProcess | None = None
         self._watchdog = Watchdog()
+        self._is_closed = asyncio.Event()
         self._next_report: asyncio.Future[None] | None = None
         self._supervisor: asyncio.Task[None] | None = None
         self._tasks = Tasks()
@@ -319,9 +322,8 @@ class WorkerSlot:
 
     def kill(self) -> None:
         """Kill the worker. It is replaced, unless the slot is stopping."""
-        if self._process is not None and self._process.returncode is None:
-            with contextlib.suppress(ProcessLookupError):
-                self._process.kill()
+        if self._process is not None:
+            self._process.kill()
 
     def tick(self) -> None:
         """Kill the worker if it has been silent for too long. Called once a second."""
@@ -366,36 +368,16 @@ class WorkerSlot:
             await asyncio.sleep(delay)
 
     async def _run_process(self) -> str:
-        parent_socket, child_socket = socket.socketpair()
-        fds = [
-            (f"--{listener.name}", listener.socket.fileno()) for listener in self._pool.listeners
-        ]
-        inherited = [child_socket.fileno(), *(fd for _, fd in fds)]
-        if self._pool.process.limit_table is not None:
-            inherited.append(self._pool.process.limit_table)
-        try:
-            with child_socket:
-                self._process = await asyncio.create_subprocess_exec(
-                    sys.executable,
-                    "-Pm",
-                    "smartgw",
-                    "worker",
-                    "--channel",
-                    str(child_socket.fileno()),
-                    "--parent",
-                    str(os.getpid()),
-                    *(word for option, fd in fds for word in (option, str(fd))),
-                    *(("--json",) if self._pool.as_json else ()),
-                    stdin=asyncio.subprocess.DEVNULL,
-                    pass_fds=inherited,
-                )
-        except BaseException:
-            parent_socket.close()
-            raise
+        pool = self._pool
+        descriptors = [(listener.name, listener.socket.fileno()) for listener in pool.listeners]
+        if pool.process.limit_table is not None:
+            descriptors.append((LIMIT_TABLE, pool.process.limit_table))
+        self._process = await pool.launcher.launch(descriptors)
+        self._is_closed.clear()
         self._watchdog = Watchdog()
         try:
             channel = Channel(self._receive, self._closed)
-            await channel.connect(parent_socket)
+            await channel.connect(self._process.channel)
             try:
                 await self._feed_until_exit(channel)
             finally:
@@ -419,7 +401,9 @@ class WorkerSlot:
             channel.send(Signal.STOP)
         # An OSError only means that the worker is exiting.
         with contextlib.suppress(OSError):
-            await first_of(self.feed.run(lambda: pool.accepting), self._process.wait())
+            await first_of(self.feed.run(lambda: pool.accepting), self._is_closed.wait())
+        if self._is_closed.is_set():
+            await self._process.wait()  # it still writes its logs
 
     def _receive(self, message: Message) -> None:
         self._watchdog.reset()
@@ -435,6 +419,7 @@ class WorkerSlot:
             case WorkerReport(traffic=traffic):
                 self._pool.traffic.add(traffic)
                 self._pool.traffic.recent_requests.add(traffic.recent_requests)
+                self._pool.lag.record(message.lag, time.monotonic())
                 self._set_report(message)
 
     async def _respond(self, request: CallRequest, replica_id: str) -> None:
@@ -452,6 +437,7 @@ class WorkerSlot:
         self._next_report = None
 
     def _closed(self) -> None:
+        self._is_closed.set()
         # A worker without a channel can no longer be controlled.
         if not self._stopping:
             self.kill()

@@ -258,7 +258,7 @@ class GatewaysFeature(Feature):
         if self._directory is None or (membership := membership_of(state)) is None:
             return
         settings = self.context.settings
-        self.context.data_plane.local.proxy.limits.selector.set_alone(
+        self.context.data_plane.set_alone(
             settings.redis.servers == (self._directory.redis_url,)
             and len(membership.machines_in(settings.cluster)) == 1
         )

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from smartgw.control.health.problems import GATEWAY_OVERLOADED
-from smartgw.features.hosts.registry.discovery import Discovery
+from smartgw.control.workers.loop_lag import Lag
 from smartgw.features.hosts.registry.pool import Pool
 from smartgw.features.hosts.registry.records import HostRecord, HostState, KnownHost, PoolSettings
 from smartgw.settings.gateway import Settings
@@ -428,15 +428,13 @@ class DiscoveryState:
         return {"snapshot": None if self._snapshot is None else self._snapshot.status()}
 
 
-def lag_findings(listener: Discovery | None, now: float, *, starting: bool) -> Iterator[Finding]:
-    """Yield a finding if the event loop is lagging. Lag never makes a host unhealthy.
+def lag_findings(lag: Lag, now: float, *, starting: bool) -> Iterator[Finding]:
+    """Yield a finding if a worker's event loop is lagging. Lag never makes a host unhealthy.
 
     Lag while the gateway is `starting` is discarded, because it comes from loading code and state.
     """
-    if listener is None:
-        return
     if starting:
-        listener.lag.clear_recent()
-    recent = listener.lag.recent(now)
+        lag.clear_recent()
+    recent = lag.recent(now)
     if recent >= LAG_THRESHOLD_SECONDS:
         yield Finding(GATEWAY_OVERLOADED, {"late": round(recent * 1000)})

@@ -251,7 +251,7 @@ class HostsFeature(Feature):
         yield from self.siblings.findings()
         now = time.monotonic()
         starting = not context.readiness.complete and now < self._created_at + _MAX_START_SECONDS
-        yield from lag_findings(self.known.discovery, now, starting=starting)
+        yield from lag_findings(self.context.data_plane.lag, now, starting=starting)
 
     async def check(self, now: float) -> Sequence[Finding]:
         context = self.context
@@ -317,7 +317,7 @@ class HostsFeature(Feature):
             self._rejection_counts(),
         )
         if self.known.discovery is not None:
-            yield from discovery_families(self.known.discovery, time.monotonic())
+            yield from discovery_families(self.known.discovery)
 
     def _is_down_without_hosts(self, app_id: str) -> bool:
         """Return whether `app_down` covers an app's unavailable hosts in this cluster."""

@@ -9,7 +9,7 @@ from smartgw.control.health.problems import PYTHON_CHANGED
 from smartgw.features.hosts.problems import HOSTS_OUTDATED
 from smartgw.features.hosts.registry.discovery import Discovery
 from smartgw.features.hosts.registry.records import HostRecord, HostState
-from smartgw.telemetry.metrics import Family, by_label, counter, gauge
+from smartgw.telemetry.metrics import Family, by_label, counter
 from smartgw.telemetry.problem import Finding, Subject, SubjectKind
 from smartgw_hosts.protocol.messages import RejectionReason
 from smartgw_hosts.protocol.release import is_outdated
@@ -61,10 +61,9 @@ def hosts_by_state(hosts: Sequence[HostRecord]) -> Family:
     return by_label("smartgw_hosts", "Hosts by state.", "state", states, kind="gauge")
 
 
-def discovery_families(discovery: Discovery, now: float) -> Iterator[Family]:
-    """Yield the metrics of host verification and of the event loop's lag."""
+def discovery_families(discovery: Discovery) -> Iterator[Family]:
+    """Yield the metrics of host verification."""
     counts = discovery.counters
-    lag = discovery.lag
     yield counter(
         "smartgw_host_verifications_total", "Host identity verifications.", counts["proofs"]
     )
@@ -77,14 +76,4 @@ def discovery_families(discovery: Discovery, now: float) -> Iterator[Family]:
         "smartgw_process_stalls_total",
         "Number of times this process has stalled.",
         counts["stalls"],
-    )
-    yield gauge(
-        "smartgw_event_loop_lag_seconds",
-        "Maximum event loop lag in the last 10 seconds.",
-        lag.recent(now),
-    )
-    yield gauge(
-        "smartgw_event_loop_lag_max_seconds",
-        "Maximum event loop lag since the process started.",
-        lag.maximum,
     )

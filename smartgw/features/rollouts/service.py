@@ -131,7 +131,7 @@ class Participant:
             # The routing table must have a completed rollout's records before its canary is
             # removed.
             await self._plane.wait_applied()
-            await self._plane.publish_deferred(CANARIES, canaries)
+            self._plane.publish(CANARIES, canaries)
             await self._plane.wait_applied()
             self._canaries = canaries
         self._reports = reports

@@ -9,11 +9,9 @@ import time
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Collection, Iterator
 from contextlib import (
-    AbstractContextManager,
     AsyncExitStack,
     asynccontextmanager,
     contextmanager,
-    nullcontext,
     suppress,
 )
 from functools import cached_property
@@ -159,10 +157,6 @@ class TenantAdmission(Admission):
                     lock = accounts._large_write_locks.setdefault(tenants, asyncio.Lock())
                     await stack.enter_async_context(lock)
             yield on_bytes if operation.writes else unmetered
-
-    def count_read(self, caller: Caller) -> AbstractContextManager[None]:
-        tenants = _charged_tenants(caller.permissions, writes=False)
-        return nullcontext() if tenants is None else self.request(tenants, internal=False)
 
     def _app_tenants(self, app_id: str) -> frozenset[str] | None:
         """Return the tenant of an app, or None for the platform's own app.

@@ -96,7 +96,7 @@ class TenantsFeature(Feature):
         self.ledger = Ledger()
         self.memory = MemoryBudget(self.ledger, pending_changes, self._smallest_capacity)
         settings = context.settings
-        self._capacity = memory_limit(settings).config_bytes(settings.processes.workers)
+        self._capacity = memory_limit(settings).config_bytes()
         self._size_finding: tuple[int, Finding | None] = 0, None
         context.heartbeat.reporters.append(lambda: {"config_capacity": self._capacity})
         self.admission = TenantAdmission(

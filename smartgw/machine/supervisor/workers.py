@@ -32,8 +32,7 @@ def default_workers(cores: float, memory_bytes: int) -> int:
 
 def max_predecessors(workers: int, memory_bytes: int) -> int:
     """Return how many replaced gateways may finish their streams next to the serving gateway."""
-    processes = workers + 1 if workers > 1 else 1
-    gateways = (memory_bytes - _SERVERS_BYTES) // (processes * _IDLE_PROCESS_BYTES)
+    gateways = (memory_bytes - _SERVERS_BYTES) // ((workers + 1) * _IDLE_PROCESS_BYTES)
     return max(1, min(gateways - 1, MAX_PREDECESSORS))
 
 

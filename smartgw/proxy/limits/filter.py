@@ -79,7 +79,7 @@ class Limits:
             handler.counters,
             self._resume,
             handler.crashed,
-            has_workers=settings.processes.workers > 1,
+            has_several_workers=settings.processes.workers > 1,
         )
         self.meter = self.selector.meter
         self.api_tokens: dict[str, str] = {}

@@ -2,8 +2,8 @@
 
 | Situation | Counter |
 |---|---|
-| no Redis, or a cluster's only gateway without workers | `LocalCounter` |
-| a cluster's only gateway with workers: apps and unknown hostnames | `TableCounter` |
+| no Redis, or a cluster's only gateway with one worker | `LocalCounter` |
+| a cluster's only gateway with several workers: apps and unknown hostnames | `TableCounter` |
 | several gateways: apps with a limit above `MAX_EXACT_LIMIT` | `DeferredCounter` |
 | everything else | `RedisCounter` |
 
@@ -45,7 +45,7 @@ class CounterSelector:
     Attributes:
         exact: the default counter. It uses Redis, or is `local` if this process counts by itself.
         meter: charges several budgets atomically. Its `store` is None while `exact` is `local`.
-        _is_alone: no other process uses our Redis counters. It is never true with workers.
+        _is_alone: no other worker uses our Redis counters.
         _has_siblings: the cluster has other gateways.
     """
 
@@ -56,7 +56,7 @@ class CounterSelector:
         on_outcome: OutcomeCallback,
         on_error: ErrorCallback,
         *,
-        has_workers: bool,
+        has_several_workers: bool,
     ) -> None:
         self.local = local
         self.exact: LocalCounter | RedisCounter = local
@@ -67,7 +67,7 @@ class CounterSelector:
         self._counters = counters
         self._on_outcome = on_outcome
         self._on_error = on_error
-        self._has_workers = has_workers
+        self._has_several_workers = has_several_workers
         self._is_alone = False
         self._has_siblings = False
         self._reports_shared_callers = False
@@ -126,12 +126,12 @@ class CounterSelector:
     def set_alone(self, is_alone: bool) -> None:
         """Count rate limits in memory while no other gateway shares them.
 
-        With workers, all processes switch to the shared table, and keep using Redis if there is
+        Several workers switch to the shared table, and keep using Redis if there is
         none. App budgets stay in Redis, where they survive a restart of the gateway.
         """
         if self._table_counter is not None:
             self._table_counter.table.set_alone(is_alone)
-        if self._has_workers:
+        if self._has_several_workers:
             return  # the workers share the limits, so a process never counts by itself
         gains_sibling = self._is_alone and not is_alone
         if gains_sibling and self._redis is not None:

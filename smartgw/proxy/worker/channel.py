@@ -11,12 +11,13 @@ reaches a limit.
 import asyncio
 import copyreg
 import itertools
+import os
 import pickle
 import socket
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import fields
 from enum import Enum, auto
-from typing import Any, NamedTuple, cast
+from typing import Any, Final, NamedTuple, cast
 
 from smartgw.proxy.worker.data_plane import ProcessConfig
 from smartgw.proxy.worker.drain import DrainStep
@@ -36,6 +37,29 @@ from smartgw.telemetry.traffic_counts import HostCounts, TrafficCounts
 from smartgw.transport.downstream.fullness import Fullness
 from smartgw_hosts.protocol import messages as host_messages
 from smartgw_hosts.tasks import JobErrors
+
+CHANNEL_DESCRIPTOR: Final = 3
+"""A worker process's end of the channel."""
+LIMIT_TABLE: Final = "limits"
+type Descriptors = Sequence[tuple[str, int]]
+"""A worker's file descriptors, each with the name of its listener or with `LIMIT_TABLE`."""
+_MAX_DESCRIPTORS: Final = 253
+"""The most that Linux passes in one message (SCM_MAX_FD)."""
+_NAMES_BYTES: Final = 4_096
+
+
+def send_descriptors(sock: socket.socket, descriptors: Descriptors) -> None:
+    """Send a worker its descriptors, before any message. Raises OSError."""
+    names = " ".join(name for name, _ in descriptors).encode().ljust(_NAMES_BYTES)
+    socket.send_fds(sock, [names], [descriptor for _, descriptor in descriptors])
+
+
+def receive_descriptors(sock: socket.socket) -> Descriptors:
+    """Wait for `send_descriptors`. The result is empty if the control process has exited."""
+    names, descriptors, _, _ = socket.recv_fds(sock, _NAMES_BYTES, _MAX_DESCRIPTORS)
+    for descriptor in descriptors:
+        os.set_inheritable(descriptor, False)  # plugin processes must not keep an address in use
+    return list(zip(names.decode().split(), descriptors, strict=True))
 
 
 class Configure(NamedTuple):
@@ -103,6 +127,8 @@ class WorkerReport(NamedTuple):
     cpu: float = 0.0
     fullness: Fullness | None = None
     failing_jobs: tuple[JobErrors, ...] = ()
+    lag: float = 0.0
+    """The seconds by which the event loop has delayed this report, if it is a regular one."""
 
 
 Message = (

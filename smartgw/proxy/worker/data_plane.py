@@ -1,6 +1,7 @@
 """The data plane of one process: the proxy, its listeners and pools, and feature extensions.
 
-It runs in a worker (`main.py`) or in the control process, and gets its state through topics.
+It runs in a worker (`main.py`), and gets its state through topics. The control process has one too,
+without listeners or routes, for its own connections to hosts, peers and Redis.
 """
 
 import asyncio
@@ -16,6 +17,8 @@ from typing import Any
 from smartgw.base.os import memory
 from smartgw.proxy.access_log import AccessLog
 from smartgw.proxy.explain import ExplainRequest, Explanation
+from smartgw.proxy.limits.budgets import Budget
+from smartgw.proxy.limits.meter import RawChargeResult
 from smartgw.proxy.limits.redis_discovery import redis_target
 from smartgw.proxy.limits.shared_counters import SharedCounters
 from smartgw.proxy.limits.shared_table import SharedTable
@@ -197,7 +200,7 @@ class ProcessConfig:
         own: The gateway's own addresses, which are never dialed as hosts.
         replica_id: Identifies the process to the control plane and to hosts that dial it.
         secret: Random bytes that all processes of the gateway share until it restarts.
-        limit_table: The descriptor of the gateway's `SharedTable`, which workers inherit.
+        limit_table: The descriptor of the gateway's `SharedTable` in this process.
     """
 
     modules: tuple[str, ...] = ()
@@ -311,6 +314,9 @@ class LocalDataPlane:
         )
         self.handlers.subscribe(topics.ACCESS_STALE, self.proxy.filters.callers.set_stale)
         self.handlers.subscribe(topics.HAS_SIBLINGS, self.proxy.limits.selector.set_has_siblings)
+        if process.limit_table is None:  # otherwise the control process switches the table
+            self.handlers.subscribe(topics.IS_ALONE, self.proxy.limits.selector.set_alone)
+        self.handlers.handle(topics.CHARGE_BUDGETS, self._charge_budgets)
         self.handlers.handle(topics.EXPLAIN, self._explain)
         self.handlers.handle(topics.DRAINED_APPS, self._drained_apps)
         self.handlers.handle(topics.FAILING_URLS, self.routes.urls.failing)
@@ -399,10 +405,6 @@ class LocalDataPlane:
         for extension in self.extensions:
             yield from extension.faults()
 
-    def flush_writes(self) -> None:
-        """Flush all pending writes before other work."""
-        self.proxy.flush_queue.flush_all()
-
     async def issuer_keys(self, issuer: str, kid: str | None) -> tuple[bytes | None, bool]:
         """Request an issuer's keys from the control plane, as the proxy's `IssuerSource`."""
         return await self.control.call(topics.ISSUER_KEYS, (issuer, kid))
@@ -450,6 +452,10 @@ class LocalDataPlane:
         client = Http1Downstream(self.listeners.server, query.scheme.encode(), query.client)
         timeout = self.listeners.server.timeouts.response_head
         return await Explanation(self.proxy, query, now).build(client, self.bounds, timeout)
+
+    async def _charge_budgets(self, budgets: list[topics.PlainBudget]) -> RawChargeResult:
+        result = self.proxy.limits.meter.charge_raw([Budget(*fields) for fields in budgets])
+        return result if isinstance(result, tuple) else await result
 
     async def _drained_apps(self, _: None) -> dict[str, DrainedApp]:
         return self.proxy.targets.fence.drain()

@@ -6,20 +6,21 @@ The worker applies messages from the control process and exits when that process
 import asyncio
 import contextlib
 import logging
-import os
 import resource
-import signal
 import socket
-from collections.abc import Sequence
+import time
+from dataclasses import replace
 from functools import partial
 
 from smartgw.base.os import memory
 from smartgw.proxy.worker.channel import (
+    LIMIT_TABLE,
     Ack,
     CallRequest,
     CallResponse,
     Channel,
     Configure,
+    Descriptors,
     Message,
     Publication,
     Signal,
@@ -34,6 +35,7 @@ from smartgw.telemetry.counters import export_counters
 from smartgw.telemetry.readiness import FILL_SECONDS
 from smartgw.transport.listeners import ListeningSocket, address_of
 from smartgw_hosts.tasks import Tasks, failing_jobs
+from smartgw_hosts.ticks import until_tick
 
 REPORT_INTERVAL_SECONDS = 1.0
 PAUSE_SECONDS = 0.001
@@ -42,19 +44,18 @@ PAUSE_SECONDS = 0.001
 _log = logging.getLogger(__name__)
 
 
-def inherit_socket(name: str, fd: int) -> ListeningSocket:
-    """Return an inherited listening socket."""
+def _listener(name: str, fd: int) -> ListeningSocket:
     sock = socket.socket(fileno=fd)
     sock.setblocking(False)
-    sock.set_inheritable(False)  # plugin processes must not keep the address in use
     return ListeningSocket(name, address_of(sock), sock)
 
 
 class Worker:
     """Passes the control process's messages to a data plane until it receives STOP."""
 
-    def __init__(self, listeners: Sequence[ListeningSocket]) -> None:
-        self._listeners = listeners
+    def __init__(self, descriptors: Descriptors) -> None:
+        self._listeners = [_listener(name, fd) for name, fd in descriptors if name != LIMIT_TABLE]
+        self._limit_table = dict(descriptors).get(LIMIT_TABLE)
         self._channel = Channel(self._receive, self._stop)
         self._plane: LocalDataPlane | None = None
         # Bounded by a single read, because the channel is paused while messages are queued.
@@ -68,11 +69,6 @@ class Worker:
 
     async def run(self, sock: socket.socket) -> None:
         """Serve traffic. `sock` is the worker's end of the channel."""
-        loop = asyncio.get_running_loop()
-        for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
-            # The control process handles these, but terminals and service managers send them to the
-            # whole process group.
-            loop.add_signal_handler(number, lambda: None)
         await self._channel.connect(sock)
         try:
             # One at a time, so that no message overtakes an earlier one.
@@ -144,15 +140,12 @@ class Worker:
         if self._plane is not None:
             self._plane.reload(settings, message.api)
             return
-        if message.process.limit_table is not None:
-            os.set_inheritable(message.process.limit_table, False)  # keep it from plugin processes
+        process = replace(message.process, limit_table=self._limit_table)
         self._plane = LocalDataPlane(
-            settings, self._listeners, message.process, control=self._channel, api=message.api
+            settings, self._listeners, process, control=self._channel, api=message.api
         )
         self._plane.start()
-        self._tasks.every(
-            REPORT_INTERVAL_SECONDS, partial(self._report, self._plane), name="reports"
-        )
+        self._tasks.supervise(partial(self._report_regularly, self._plane), name="reports")
 
     def _start_deferred(self, plane: LocalDataPlane) -> None:
         if self._deferred_task is None:
@@ -190,7 +183,16 @@ class Worker:
         else:
             self._channel.send(Signal.STARTED)
 
-    def _report(self, plane: LocalDataPlane) -> None:
+    async def _report_regularly(self, plane: LocalDataPlane) -> None:
+        lag = 0.0
+        while True:
+            self._report(plane, lag if plane.listeners.server.accepting else 0.0)
+            now = time.monotonic()
+            delay = until_tick(REPORT_INTERVAL_SECONDS, now)
+            await asyncio.sleep(delay)
+            lag = max(0.0, time.monotonic() - now - delay)
+
+    def _report(self, plane: LocalDataPlane, lag: float = 0.0) -> None:
         usage = resource.getrusage(resource.RUSAGE_SELF)
         self._reported_filling = plane.routes.table.filling
         report = WorkerReport(
@@ -204,5 +206,6 @@ class Worker:
             cpu=usage.ru_utime + usage.ru_stime,
             fullness=plane.listeners.server.overload.fullness(),
             failing_jobs=tuple(failing_jobs()),
+            lag=lag,
         )
         self._channel.send(report)

@@ -6,8 +6,7 @@ pools and health checks are imported and created on first use.
 
 import asyncio
 import time
-from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Collection, Mapping
 from typing import Final
 
 from smartgw.base.os import memory
@@ -100,22 +99,8 @@ class UrlUpstreams:
 
 POLL_SECONDS: Final = 0.005
 """The interval of polls that wait for a change to take effect."""
-_INITIAL_SLICE_SECONDS: Final = 0.01
-"""Seconds of work per event loop iteration while the initial state is loading."""
 _MANY_HOSTS: Final = 8
 """While at least this many hosts are pending, garbage collection skips the table."""
-
-AppLookup = Callable[[str], Update | None]
-"""Returns the update for the id of an app or a domain in one version of the shared state."""
-
-
-@dataclass
-class _Generation:
-    """A version of the shared state, and the ids that have changed in it."""
-
-    lookup: AppLookup
-    apps: set[str] = field(default_factory=set)
-    linked: list[Collection[str]] = field(default_factory=list)
 
 
 class TableUpdater:
@@ -138,9 +123,6 @@ class TableUpdater:
         self._moves: dict[str, tuple[AppConfig, AppConfig]] = {}
         self._pins: dict[str, str] = {}
         self._complete = False
-        self._pending: _Generation | None = None
-        self._staging: _Generation | None = None
-        self._register_timer: asyncio.TimerHandle | None = None
         self._step_timer: asyncio.TimerHandle | None = None
         self._settling = memory.BulkChangeFreezer()
         self._rebuilding = memory.RebuildFreezer(time.monotonic())
@@ -158,16 +140,10 @@ class TableUpdater:
         """The routing table that new requests use."""
         return self._proxy.targets.snapshot
 
-    @property
-    def settled(self) -> bool:
-        """Whether all known registered apps are in the routing table."""
-        return self.changes.loaded and self._register_timer is None and self.changes.idle
-
     async def wait_until_applied(self) -> None:
         """Wait until everything registered so far is applied to requests."""
         changes = self.changes
-        unsubmitted = (self._staging is not None) + (self._pending is not None)
-        sequence = changes.next_sequence - 1 + unsubmitted
+        sequence = changes.next_sequence - 1
         while not (changes.loaded and changes.has_published(sequence)):  # noqa: ASYNC110
             await asyncio.sleep(POLL_SECONDS)
 
@@ -178,9 +154,8 @@ class TableUpdater:
     async def stop(self) -> None:
         """Abandon all changes that are not active yet."""
         await self.changes.stop()
-        for timer in (self._register_timer, self._step_timer):
-            if timer is not None:
-                timer.cancel()
+        if self._step_timer is not None:
+            self._step_timer.cancel()
 
     def _update_hosts(self, changes: Mapping[str, HostUpdate | None]) -> None:
         """Apply host changes. Removals take effect immediately, and additions incrementally."""
@@ -205,47 +180,8 @@ class TableUpdater:
     def _set_complete(self, complete: bool) -> None:
         self._complete = complete
         # An app whose registration is still being processed must not be reported as unknown.
-        caught_up = self.snapshot.complete or (self._register_timer is None and self.changes.idle)
+        caught_up = self.snapshot.complete or self.changes.idle
         self._publish(self.table.set_complete(complete and caught_up))
-
-    def register(
-        self, lookup: AppLookup, app_ids: Collection[str], linked: Sequence[Collection[str]] = ()
-    ) -> None:
-        """Apply changed apps straight from this process's shared state. See `DataPlane.register`.
-
-        This is the counterpart of a worker's feed: both look the apps up in slices, and merge the
-        changes that arrive meanwhile.
-        """
-        pending = self._pending = self._pending or _Generation(lookup)
-        pending.lookup = lookup
-        pending.apps.update(app_ids)
-        pending.linked += linked
-        if self._register_timer is None:
-            self._stage_slice()
-
-    def _stage_slice(self) -> None:
-        """Stage a slice of the oldest generation. Later writes go into the next generation."""
-        self._register_timer = None
-        self._flush()
-        if self._staging is None:
-            self._staging = self._pending
-            self._pending = None
-        generation = self._staging
-        assert generation is not None
-        # Before the first state is active, there are no requests to delay.
-        initial_load = not self.changes.loaded
-        end = time.monotonic() + (_INITIAL_SLICE_SECONDS if initial_load else SLICE_SECONDS)
-        while generation.apps and time.monotonic() < end:
-            app_id = generation.apps.pop()
-            self.changes.stage({app_id: generation.lookup(app_id)})
-        if not generation.apps:
-            self._staging = None
-            self.changes.submit(generation.linked)
-        if self._staging is not None or self._pending is not None:
-            loop = asyncio.get_running_loop()
-            self._register_timer = loop.call_later(
-                0 if initial_load else SLICE_SECONDS, self._stage_slice
-            )
 
     def force_suspended(self, app_ids: Collection[str], *, forced: bool) -> None:
         """Suspend apps regardless of their registration, or stop doing so."""

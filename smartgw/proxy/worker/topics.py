@@ -3,8 +3,7 @@
 The control plane publishes to a `Topic`, and every data plane passes the value to its subscribers.
 A worker that starts later is sent the current value of each topic. A `ChannelEvent` is not
 retained and may go in either direction, and an `Rpc` has a response. A feature declares its own
-topics in its `data` module. The same code serves one process and several workers, so values must be
-picklable.
+topics in its `data` module. Values travel between processes, so they must be picklable.
 """
 
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
@@ -65,8 +64,7 @@ class Topic[T](ChannelEvent[T]):
 
     Attributes:
         acknowledged: Workers confirm each value. See `DataPlane.delivered`.
-        in_control_process: The control process's own data plane gets the value even when workers
-            carry the traffic.
+        in_control_process: The control process's own data plane gets the value too.
     """
 
     stage: Stage
@@ -77,7 +75,8 @@ class Topic[T](ChannelEvent[T]):
 class DeferredTopic[T](Topic[T]):
     """A topic whose async subscriber runs only once all previously published apps are active.
 
-    Other topics do not wait for it, because they may carry suspensions or key revocations.
+    Other topics do not wait for it, because they may carry suspensions or key revocations. Await
+    `DataPlane.wait_applied` before and after publishing it.
     """
 
 
@@ -186,6 +185,8 @@ ACCESS_STALE: Final = Topic[MissedChanges | None]("access stale", Stage.IMMEDIAT
 """What is known of the missed changes while the state is too stale to admit anyone by, or None."""
 HAS_SIBLINGS: Final = Topic[bool]("has siblings", Stage.IMMEDIATE)
 """Whether the cluster has other gateways."""
+IS_ALONE: Final = Topic[bool]("is alone", Stage.IMMEDIATE)
+"""Whether no other gateway uses this gateway's Redis. See `CounterSelector.set_alone`."""
 CLUSTERS: Final = Topic[ClusterView]("clusters", Stage.FIRST, in_control_process=True)
 """The clusters for new requests."""
 SIBLINGS: Final = Topic[SiblingTable]("siblings", Stage.FIRST)
@@ -229,6 +230,10 @@ HOST_REQUESTS: Final = Rpc[str, tuple[int, int]]("host requests")
 """The argument and the result of `Pools.requests_at`."""
 HOST_COUNT: Final = Rpc[str, int]("host count")
 """Returns the number of hosts that get an app's requests."""
+type PlainBudget = tuple[tuple[str, ...], int, float | None, int]
+"""The key, limit, window and units of a `Budget`."""
+CHARGE_BUDGETS: Final = Rpc[list[PlainBudget], tuple[int, Sequence[int]]]("charge budgets")
+"""Returns the result of `Meter.charge_raw`."""
 
 # ---- to the control plane ----
 

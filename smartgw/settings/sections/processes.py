@@ -23,8 +23,8 @@ class ProcessesConfig(Section):
         default=1,
         description=(
             "Number of worker processes; one per core is usually best. Each worker has its own "
-            "upstream connections and limits. With more than one worker, a separate control "
-            "process supervises them, and `redis.servers` is required."
+            "upstream connections and limits. A separate control process supervises them. More "
+            "than one worker requires `redis.servers`."
         ),
     )
     handover_socket: NeedsRestart[SocketPath | None] = Field(

@@ -3,8 +3,6 @@
 import contextlib
 import os
 import signal
-import socket
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -13,9 +11,8 @@ import pytest
 from smartgw.client.errors import CommandError
 from smartgw.control.recovery import REPLACE_SECONDS
 from tests.support.apps.installed_shop import serves_shop, tunnel_host
-from tests.support.gateways.gateway import Cluster, MakeHost, wait_until
+from tests.support.gateways.gateway import Cluster, MakeHost, wait_until, whole_gateway, workers_of
 from tests.support.machines.installation import InstalledMachine, patch_at_startup
-from tests.support.processes.servers import command
 
 _PROCESS_MIB = 256
 _LEAK = f"""\
@@ -47,9 +44,7 @@ def _status(machine: InstalledMachine) -> Any:
 
 
 def _serving_processes(machine: InstalledMachine) -> list[int]:
-    pid = _status(machine)["gateway"]["pid"]
-    children = map(int, Path(f"/proc/{pid}/task/{pid}/children").read_text().split())
-    return [child for child in children if "worker" in command(child)] or [pid]
+    return workers_of(_status(machine)["gateway"]["pid"])
 
 
 def _is_ready_without(machine: InstalledMachine, pid: int) -> bool:
@@ -60,7 +55,7 @@ def _is_ready_without(machine: InstalledMachine, pid: int) -> bool:
     return False
 
 
-@pytest.mark.parametrize(("workers", "processes"), [(1, 1), (2, 3)])
+@pytest.mark.parametrize(("workers", "processes"), [(1, 2), (2, 3)])
 def test_a_leaking_process_is_replaced(
     tmp_path: Path, leaking: dict[str, str], workers: int, processes: int
 ) -> None:
@@ -91,31 +86,19 @@ def test_a_leaking_process_is_replaced(
             assert "change_not_applied" not in _problems(machine)
 
 
-@pytest.fixture
-def systemd(monkeypatch: pytest.MonkeyPatch) -> Iterator[socket.socket]:
-    """The socket on which a service manager receives notifications."""
-    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:
-        sock.bind("")
-        sock.settimeout(60)
-        monkeypatch.setenv("NOTIFY_SOCKET", f"@{sock.getsockname()[1:].decode()}")
-        yield sock
-
-
-def test_a_manual_setup_fails_its_liveness_check_only_if_a_restart_would_help(
+def test_a_manual_setup_replaces_its_worker_only_if_that_would_help(
     cluster: Cluster,
     make_host: MakeHost,
     leaking: dict[str, str],
-    systemd: socket.socket,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setenv("PYTHONPATH", leaking["PYTHONPATH"])
-    gateway = cluster.gateway({"limits": {"memory_mib": _PROCESS_MIB}})
+    gateway = cluster.gateway({"limits": {"memory_mib": whole_gateway(_PROCESS_MIB)}})
     host = make_host()
     assert gateway.request(host.hostname).status == 200
-    gateway.signal(signal.SIGUSR1)
-    while systemd.recv(4096) != b"WATCHDOG=trigger":
-        pass
-    assert gateway.internal("/healthz")[0] == 503
+    worker = gateway.worker_pid
+    os.kill(worker, signal.SIGUSR1)
+    wait_until(lambda: "memory_full" in gateway.problems())
     assert gateway.internal("/readyz")[0] == 503
 
     # The process has never had room under this limit, so a new one would be full too.
@@ -124,11 +107,12 @@ def test_a_manual_setup_fails_its_liveness_check_only_if_a_restart_would_help(
     wait_until(lambda: "would not help" in gateway.problems()["memory_full"]["next_step"])
     assert gateway.internal("/healthz")[0] == 200
 
-    gateway.edit_config({"limits": {"memory_mib": 4 * _PROCESS_MIB}})
+    gateway.edit_config({"limits": {"memory_mib": whole_gateway(4 * _PROCESS_MIB)}})
     gateway.signal(signal.SIGHUP)
     wait_until(gateway.ready)
     assert gateway.request(host.hostname).status == 200
     assert "process_replaced" not in gateway.problems()
+    assert gateway.worker_pid == worker
 
 
 def test_a_gateway_that_is_full_from_its_start_keeps_running(cluster: Cluster) -> None:

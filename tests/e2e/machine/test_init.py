@@ -225,7 +225,7 @@ def test_a_default_installation_takes_its_memory_limit_from_the_machine(tmp_path
         process = machine.spawn("init", "--domain", DOMAIN, *machine.options, "--json")
         assert process.stdout.readline(), process.errors
         limit = machine.api.get("/api/v3/status")["memory_limit"]
-        assert (limit["per_process"], limit["source"]) == (352 << 20, "machine")
+        assert (limit["total"], limit["source"]) == (352 << 20, "machine")
         _, output, _ = machine.run("status", "--gateways")
         assert "limit 352 MiB, from the machine's memory" in output
 

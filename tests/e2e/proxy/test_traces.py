@@ -186,7 +186,7 @@ def test_the_url_changes_at_runtime(tmp_path: Path) -> None:
             wait_until(lambda: len(collector.spans) > before, description="a span")
 
         def threads() -> int:
-            return len(list(Path(f"/proc/{gateway.pid}/task").iterdir()))
+            return len(list(Path(f"/proc/{gateway.worker_pid}/task").iterdir()))
 
         export_to(first)
         initial_threads = threads()

@@ -31,7 +31,7 @@ def traffic(gateway: Gateway) -> dict[str, Any]:
 
 def count_open_files(gateway: Gateway) -> int:
     """Return the number of file descriptors that the gateway has open."""
-    return len(os.listdir(f"/proc/{gateway.pid}/fd"))
+    return sum(len(os.listdir(f"/proc/{pid}/fd")) for pid in (gateway.pid, gateway.worker_pid))
 
 
 def misbehave(connection: Connection, request: Request) -> None:

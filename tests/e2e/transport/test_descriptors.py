@@ -72,5 +72,6 @@ def test_idle_connections_to_other_listeners_do_not_block_browsers(
         for browser in browsers:
             answers[browser.read_response().status] += 1
         assert gateway.internal("/healthz")[0] == 200
-        assert len(os.listdir(f"/proc/{gateway.pid}/fd")) < DESCRIPTORS
+        for pid in (gateway.pid, gateway.worker_pid):
+            assert len(os.listdir(f"/proc/{pid}/fd")) < DESCRIPTORS
     assert answers == {200: IDLE_CONNECTIONS // 3 + BROWSERS}

@@ -15,7 +15,15 @@ from smartgw_hosts.protocol.messages import Description, Message, MessageKind, e
 from tests.support.apps.upstreams import Connection
 from tests.support.clients.client_swarm import ClientSwarm, addresses
 from tests.support.clients.raw_http import RawResponse
-from tests.support.gateways.gateway import Cluster, Config, Gateway, Host, identity_of, wait_until
+from tests.support.gateways.gateway import (
+    Cluster,
+    Config,
+    Gateway,
+    Host,
+    identity_of,
+    wait_until,
+    whole_gateway,
+)
 from tests.support.processes.resources import (
     MIB,
     PeakMemory,
@@ -201,7 +209,7 @@ def idle() -> IdleSize:
     try:
         gateway = cluster.gateway()
         assert gateway.request(cluster.host().hostname).status == 200
-        pages = Path(f"/proc/{gateway.pid}/statm").read_text().split()
+        pages = Path(f"/proc/{gateway.worker_pid}/statm").read_text().split()
     finally:
         cluster.stop()
     page = resource.getpagesize()
@@ -217,7 +225,7 @@ def test_load_is_shed_when_resources_run_low(
     headroom = int(idle.resident * _HEADROOM)
     limits = {"connections_per_address": 2_000}
     if resource_name == "memory":
-        limits["memory_mib"] = (idle.resident + headroom) // MIB
+        limits["memory_mib"] = whole_gateway((idle.resident + headroom) // MIB)
     LimitedGateway.limit = {
         "memory": "",
         "address space": f"--as={idle.virtual + headroom}",

@@ -24,7 +24,7 @@ from tests.support.clients.greedy_client import (
 )
 from tests.support.clients.raw_http import Downstream
 from tests.support.clusters.federation import Federation
-from tests.support.gateways.gateway import Config, Gateway, wait_until
+from tests.support.gateways.gateway import Config, Gateway, wait_until, whole_gateway
 from tests.support.hosts.http2_hosts import Http2HostConnection, http2_script
 from tests.support.hosts.tunnel_hosts import tunneled_host
 from tests.support.plugins.searches import Search
@@ -38,7 +38,7 @@ SETTINGS: Config = {
     "upstream": {"max_connections_per_host": PLACES},
     # As with the defaults, a sibling's tunnel fills before the connections to that sibling do.
     "tunnels": {"max_streams": PLACES - 2},
-    "limits": {"connections": CONNECTIONS, "requests": REQUESTS, "memory_mib": 320},
+    "limits": {"connections": CONNECTIONS, "requests": REQUESTS, "memory_mib": whole_gateway(320)},
 }
 GREEDY, VISITOR, HONEST = "127.0.0.2", "127.0.0.3", "127.0.0.4"
 KINDS = ("direct", "tunnel", "url", "sibling", "peer")
@@ -187,7 +187,9 @@ def test_other_clients_are_served(site: Site, name: str, protocol: str, kind: st
 @pytest.mark.parametrize("length", [0, 1])
 def test_the_heads_of_open_streams_cannot_fill_the_memory(site: Site, length: int) -> None:
     """A stream that announces an empty body is not even a request until it ends."""
-    gateway = site.federation.start("c1", limits={"requests": 20_000, "memory_mib": 256})
+    gateway = site.federation.start(
+        "c1", limits={"requests": 20_000, "memory_mib": whole_gateway(256)}
+    )
     try:
         with (
             site.target("direct") as target,

@@ -56,7 +56,7 @@ def find_costly_inputs(meter: Meter, inputs: Iterable[Input], baseline_cost: flo
 
 def test_descriptor_table_is_preallocated(site: Site) -> None:
     """The descriptor table is preallocated, because growing it stalls all requests."""
-    status = Path(f"/proc/{site.gateway.pid}/status").read_text()
+    status = Path(f"/proc/{site.gateway.worker_pid}/status").read_text()
     assert int(status.partition("FDSize:")[2].split()[0]) >= 1_024
 
 

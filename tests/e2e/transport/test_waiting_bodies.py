@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from tests.support.apps.upstreams import Connection, Request, per_request
 from tests.support.clients.http2 import Http2Client
 from tests.support.clients.raw_http import Downstream
-from tests.support.gateways.gateway import Cluster, Gateway, MakeHost, wait_until
+from tests.support.gateways.gateway import Cluster, Gateway, MakeHost, wait_until, whole_gateway
 from tests.support.processes.resources import metrics
 
 _MEMORY_MIB = 384
@@ -49,7 +49,10 @@ def test_only_the_largest_holder_loses_its_excess(cluster: Cluster, make_host: M
         connection.reply(b"%d" % len(connection.read_body(request).body))
 
     gateway = cluster.gateway(
-        {"limits": {"memory_mib": _MEMORY_MIB}, "upstream": {"max_connections_per_host": 1}}
+        {
+            "limits": {"memory_mib": whole_gateway(_MEMORY_MIB)},
+            "upstream": {"max_connections_per_host": 1},
+        }
     )
     with contextlib.ExitStack() as stack:
         stack.callback(gateway.stop)

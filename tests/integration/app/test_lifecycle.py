@@ -31,6 +31,7 @@ from smartgw.transport.listeners import Listeners
 from smartgw_hosts.protocol.enrollment import Enrollment
 from tests.support.gateways.features import find_feature
 from tests.support.gateways.gateway import identity_of
+from tests.support.in_process.workers import TaskLauncher
 from tests.support.processes.servers import free_port
 
 
@@ -68,7 +69,7 @@ async def test_keys_are_applied_before_apps_and_apps_before_enrollments(
     Otherwise an app would reject a key from the same change, or a host would serve too early.
     """
     listeners = Mock(Listeners, dns=())
-    core = Core(settings_in(tmp_path), listeners, app.create_features, as_json=False)
+    core = Core(settings_in(tmp_path), listeners, app.create_features, TaskLauncher())
     plane = core.data_plane = Mock()
     await find_feature(core.features, HostsFeature).load()
     plane.reset_mock()
@@ -90,7 +91,7 @@ async def test_the_cached_state_is_applied_before_hosts_are_discovered(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The cached state is applied before host discovery, which needs its enrollments."""
-    gateway = app.SmartGateway(settings_in(tmp_path))
+    gateway = app.SmartGateway(settings_in(tmp_path), TaskLauncher())
     start_discovery = Discovery.start
     enrolled: list[str] = []
 
@@ -115,7 +116,7 @@ async def test_the_cached_state_is_applied_before_hosts_are_discovered(
 async def test_the_internal_api_answers_until_all_other_parts_have_stopped(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    gateway = app.SmartGateway(settings_in(tmp_path))
+    gateway = app.SmartGateway(settings_in(tmp_path), TaskLauncher())
     await gateway.start()
     core = gateway.core
     statuses: dict[str, int] = {}
@@ -173,7 +174,7 @@ async def test_all_features_can_stop_without_having_loaded(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     add_features(monkeypatch, first=[BrokenFeature])
-    gateway = app.SmartGateway(settings_in(tmp_path))
+    gateway = app.SmartGateway(settings_in(tmp_path), TaskLauncher())
     with pytest.raises(OSError, match="cannot load"):
         await gateway.start()
     await gateway.stop()
@@ -230,7 +231,7 @@ async def test_hooks_run_on_all_features_in_order_and_stop_in_reverse(
     monkeypatch.setattr(RecordingFeature, "calls", [], raising=False)
     add_features(monkeypatch, last=[First, Second, Third])
     settings = settings_in(tmp_path)
-    gateway = app.SmartGateway(settings)
+    gateway = app.SmartGateway(settings, TaskLauncher())
     try:
         await gateway.start()
         await gateway.reload(settings)
@@ -256,7 +257,7 @@ async def test_the_addresses_are_freed_if_a_feature_cannot_be_created(
 ) -> None:
     add_features(monkeypatch, last=[UnbuildableFeature])
     settings = settings_in(tmp_path)
-    gateway = app.SmartGateway(settings)
+    gateway = app.SmartGateway(settings, TaskLauncher())
     # The traceback keeps the garbage collector from closing the sockets.
     with pytest.raises(OSError, match="cannot create") as _failure:
         await gateway.start()
@@ -269,7 +270,7 @@ async def test_a_handover_closes_the_internal_api_before_it_waits_for_features(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A handover closes the internal API first, so the old process cannot report not ready."""
-    gateway = app.SmartGateway(settings_in(tmp_path))
+    gateway = app.SmartGateway(settings_in(tmp_path), TaskLauncher())
     await gateway.start()
     core = gateway.core
     steps = AsyncMock()

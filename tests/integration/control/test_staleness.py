@@ -22,6 +22,7 @@ from tests.support.clients.raw_peer import entry, write_list
 from tests.support.gateways.machine_setup import seed_file
 from tests.support.in_process.gateway import BASE_DOMAIN, InProcessGateway, in_process_gateway
 from tests.support.in_process.local_plane import until
+from tests.support.in_process.workers import TaskLauncher
 from tests.support.processes.servers import Nats, free_port
 from tests.support.services.relays import Relay
 
@@ -255,7 +256,7 @@ async def test_a_deleted_remote_gateway_stops_serving(pair, tmp_path):
         "processes": {"workers": 1},
         "log": {"access": "off", "audit": "off"},
     }
-    remote = SmartGateway(settings_model().model_validate(sections))
+    remote = SmartGateway(settings_model().model_validate(sections), TaskLauncher())
     try:
         await remote.start()
         edge = InProcessGateway(remote.core, source._session)

@@ -84,7 +84,7 @@ async def test_the_monitor_names_a_killed_server_without_its_permission(
             }
         )
         monitor = NatsMonitor(settings)
-        nats_client = monitor.connection("test", lambda: None, lambda connected: None)
+        nats_client = monitor.connection("test", lambda connected: None)
         await nats_client.start()
         monitor.start(nats_client, None)
 

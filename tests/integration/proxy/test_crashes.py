@@ -12,7 +12,6 @@ from typing import Any, cast
 import pytest
 
 from smartgw.base.errors import Reason
-from smartgw.control.workers.data_plane import DataPlane
 from smartgw.features.apps.records import app_key, register
 from smartgw.proxy.worker.topics import CLUSTERS
 from smartgw.routing.clusters.view import ClusterView, Mode
@@ -28,6 +27,7 @@ from tests.support.clients.raw_peer import cluster_key, entry, list_text
 from tests.support.gateways.gateway import identity_of, seed_file
 from tests.support.hosts.challenges import without_challenges as without_challenges
 from tests.support.in_process.local_plane import data_plane, register_apps
+from tests.support.in_process.workers import InProcessPlane
 from tests.support.processes.servers import WAIT_TIMEOUT
 
 pytestmark = pytest.mark.usefixtures("without_challenges")
@@ -41,8 +41,8 @@ RESPONSE_PARTS = (
 class Client:
     """A fake `Downstream` and client address that raises in the method named by `raises`."""
 
-    def __init__(self, traffic: DataPlane, app: str, raises: str = "") -> None:
-        self._path = traffic.local.proxy
+    def __init__(self, traffic: InProcessPlane, app: str, raises: str = "") -> None:
+        self._path = traffic.worker.proxy
         self._raises = raises
         self.client_address = self
         self.peer = "127.0.0.1"
@@ -147,7 +147,7 @@ class Rig:
         self.traffic = self.paths[0]
 
     @staticmethod
-    def _path(cluster: str, folder: Path, sock: socket.socket) -> DataPlane:
+    def _path(cluster: str, folder: Path, sock: socket.socket) -> InProcessPlane:
         seed = seed_file(folder / f"{cluster}.seed", f"cluster {cluster}")
         settings = Settings.model_validate(
             {
@@ -179,14 +179,13 @@ class Rig:
             {app_key(app_id): register(app_id=app_id) for app_id in host.apps}
         )
         for traffic in self.paths:
-            traffic.local.start()
             register_apps(traffic, state, diff)
             traffic.apply([host], ())
-            await traffic.local.listeners.accept()
+            await traffic.serve()
 
     async def stop(self) -> None:
         for traffic in self.paths:
-            await traffic.local.stop()
+            await traffic.close()
         for sock in self._sockets:
             sock.close()
 
@@ -245,7 +244,7 @@ async def test_an_error_affects_only_one_request(rig: Rig, app: str, raises: str
         for client in last:
             await client.finished.wait()
     assert [client.status for client in last] == [200] * 5
-    path = rig.traffic.local.proxy
+    path = rig.traffic.worker.proxy
     assert (path.counters.requests_in_flight, path.filters._in_flight.total) == (0, 0)
     assert all(c.exchange.pool is None or not c.exchange.pool.outstanding for c in clients)
 
@@ -262,8 +261,8 @@ async def test_a_failed_request_gets_a_gateway_error(rig: Rig) -> None:
     loop.set_exception_handler(None)
     assert [client.status for client in clients] == [502] * 3
     assert all(b'"internal_error"' in client.received for client in clients)
-    assert rig.traffic.local.counters.gateway_errors[Reason.INTERNAL_ERROR] == 3
+    assert rig.traffic.worker.counters.gateway_errors[Reason.INTERNAL_ERROR] == 3
     assert len(logged) == 3
     assert "'nobody'" in logged[0]
     # The peer that the requests would have gone to is not marked as failing.
-    assert rig.traffic.local.proxy.chooser.failover.open_circuits() == ()
+    assert rig.traffic.worker.proxy.chooser.failover.open_circuits() == ()

@@ -28,6 +28,7 @@ from smartgw.state.interface import ChangeRefused, StateUnavailable
 from smartgw.state.kinds import encode, kind_at
 from smartgw_hosts.nats_client.client import NatsClient
 from smartgw_hosts.protocol.identity import Identity
+from tests.support.in_process.workers import TaskLauncher
 from tests.support.state.backup_files import encrypt
 from tests.support.state.state_stores import BUCKET, StoreGroup, until
 
@@ -89,7 +90,7 @@ async def test_a_gateway_does_not_start_on_an_unmarked_state_directory(tmp_path:
     before = files()
     settings = settings_with(state={"dir": str(tmp_path)})
     with pytest.raises(OSError, match=REFUSAL):
-        await SmartGateway(settings).start()
+        await SmartGateway(settings, TaskLauncher()).start()
     with pytest.raises(BackupError, match=REFUSAL):
         from_gateway(BucketKind.STATE, settings)
     assert files() == before

@@ -111,7 +111,7 @@ class Site:
 
     def cpu_seconds(self) -> float:
         """Return the CPU seconds that the gateway has used."""
-        return proc.cpu_seconds([self.gateway.pid])
+        return proc.cpu_seconds(proc.tree(self.gateway.pid))
 
     def plain(self, rounds: int = 5) -> float:
         """Return the cost of an ordinary request."""

@@ -10,7 +10,9 @@ import hashlib
 import http.client
 import itertools
 import json
+import os
 import re
+import signal
 import socket
 import sys
 import threading
@@ -31,6 +33,7 @@ from smartgw.features.hosts.records import enrollment_key
 from smartgw.settings.model import settings_model
 from smartgw.settings.scope import flatten, nest, split_settings
 from smartgw.state.kinds import Record
+from smartgw.transport.memory_limit import _MIN_WORKER_BYTES
 from smartgw_hosts.protocol.challenge import ChallengeResponder
 from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.identity import Identity, PublicKey
@@ -49,6 +52,8 @@ from tests.support.processes.servers import (
     Nats,
     Server,
     Valkey,
+    alive,
+    command,
     free_port,
     poll_interval,
 )
@@ -86,6 +91,20 @@ def wait_for_log_entries(log: Path, count: int = 1, **fields: object) -> list[di
 
     wait_until(lambda: len(matching()) >= count, description=f"{fields} in {log.name}")
     return matching()
+
+
+def whole_gateway(worker_mib: int) -> int:
+    """Return the `limits.memory_mib` that gives a gateway's only worker this limit."""
+    return worker_mib if worker_mib <= _MIN_WORKER_BYTES >> 20 else 2 * worker_mib
+
+
+def workers_of(control_pid: int) -> list[int]:
+    """Return the process IDs of a gateway's workers."""
+    children: list[int] = []
+    for listing in Path(f"/proc/{control_pid}/task").glob("*/children"):
+        with contextlib.suppress(OSError):
+            children += map(int, listing.read_text().split())
+    return sorted(pid for pid in children if "smartgw worker" in command(pid))
 
 
 def identity_of(name: str) -> Identity:
@@ -290,8 +309,7 @@ class Gateway(Server):
 
     def _write_config(self, settings: Config) -> None:
         values = flatten(settings)
-        self.has_workers = (values.get("processes.workers") or 1) > 1
-        if self.has_workers and not values.get("redis.servers"):
+        if (values.get("processes.workers") or 1) > 1 and not values.get("redis.servers"):
             settings = merge(settings, {"redis": {"servers": [self.cluster.start_valkey().url]}})
         self.config.write_text(render(settings))
 
@@ -306,6 +324,33 @@ class Gateway(Server):
     def spawn(self) -> None:
         self.cluster.prepare(self)
         super().spawn()
+
+    def worker_pids(self) -> list[int]:
+        """Return the process IDs of the workers. `pid` is the control process."""
+        return workers_of(self.pid)
+
+    @property
+    def worker_pid(self) -> int:
+        """The process ID of the only worker."""
+        (pid,) = self.worker_pids()
+        return pid
+
+    def signal(self, signum: signal.Signals) -> None:
+        """Signal the control process. SIGSTOP and SIGCONT apply to the whole gateway."""
+        super().signal(signum)
+        if signum in (signal.SIGSTOP, signal.SIGCONT):
+            for pid in self.worker_pids():
+                with contextlib.suppress(ProcessLookupError):
+                    os.kill(pid, signum)
+
+    def _stoppable_pids(self) -> list[int]:
+        return [self.pid, *self.worker_pids()]
+
+    def kill(self) -> None:
+        """Kill the control process, and wait until the kernel has killed its workers too."""
+        workers = self.worker_pids() if self.running else []
+        super().kill()
+        wait_until(lambda: not any(map(alive, workers)), description="the workers to exit")
 
     def ready(self) -> bool:
         self.cluster.speed_up_heartbeats()
@@ -423,11 +468,11 @@ class Gateway(Server):
             self.internal("/healthz")
 
     def rss(self) -> int:
-        """Return the resident set size of the process in bytes."""
-        text = Path(f"/proc/{self.pid}/smaps_rollup").read_text()
-        match = re.search(r"^Rss:\s+(\d+) kB", text, re.MULTILINE)
-        assert match is not None
-        return int(match[1]) * 1024
+        """Return the resident set size of the workers, which hold the connections, in bytes."""
+        texts = [Path(f"/proc/{pid}/smaps_rollup").read_text() for pid in self.worker_pids()]
+        sizes = re.findall(r"^Rss:\s+(\d+) kB", "".join(texts), re.MULTILINE)
+        assert sizes, "no worker is running"
+        return sum(map(int, sizes)) * 1024
 
     def downstream(
         self, *, timeout: float = WAIT_TIMEOUT, receive_buffer: int | None = None
@@ -769,7 +814,7 @@ def _write(gateways: Sequence[Gateway], method: str, path: str, body: object = N
     written = gateways[0].revision() or 0
     wait_until(is_applied, description=f"every gateway to apply {method} {path}")
     for gateway in gateways:
-        if gateway.has_workers and gateway.revision() is not None:
+        if gateway.revision() is not None:
             gateway.wait_until_settled()
 
 

@@ -34,7 +34,6 @@ class Successor(Gateway):
         self.port = predecessor.port
         self.internal_port = predecessor.internal_port
         self.config = predecessor.config
-        self.has_workers = predecessor.has_workers
 
     def ready(self) -> bool:
         return "took over" in self.log() and super().ready()
@@ -158,8 +157,9 @@ def _listening_socket(port: int) -> socket.socket:
 def children(pid: int) -> set[int]:
     """Return the PIDs of a process's children."""
     text = ""
-    with contextlib.suppress(OSError):
-        text = Path(f"/proc/{pid}/task/{pid}/children").read_text()
+    for listing in Path(f"/proc/{pid}/task").glob("*/children"):
+        with contextlib.suppress(OSError):
+            text += listing.read_text()
     return set(map(int, text.split()))
 
 

@@ -8,6 +8,8 @@ import contextlib
 import ctypes
 import gc
 import json
+import logging
+import os
 import runpy
 import socket
 import sys
@@ -16,6 +18,8 @@ import time
 from pathlib import Path
 from typing import Any, NamedTuple
 
+WORKER_SUFFIX = "-worker"
+"""Follows SOCKET in the path on which a gateway's worker reports."""
 _TYPICAL_BLOCK_BYTES = 80
 
 
@@ -136,11 +140,24 @@ def _report(listener: socket.socket) -> None:
             connection.sendall(json.dumps(usage).encode())
 
 
-def _main() -> None:
+def _listen(path: str) -> None:
     listener = socket.socket(socket.AF_UNIX)
-    listener.bind(sys.argv.pop(1))
+    listener.bind(path)
     listener.listen()
     threading.Thread(target=_report, args=(listener,), daemon=True).start()
+
+
+def _main() -> None:
+    path = sys.argv.pop(1)
+    start_logging = logging.basicConfig
+    pid = os.getpid()
+
+    def start_logging_and_probe(**options: Any) -> None:
+        start_logging(**options)
+        _listen(path if os.getpid() == pid else path + WORKER_SUFFIX)
+
+    # Each process starts to log once, and a gateway does so only after it has forked its worker.
+    logging.basicConfig = start_logging_and_probe  # type: ignore[assignment]
     runpy.run_module("smartgw", run_name="__main__")
 
 

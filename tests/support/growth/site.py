@@ -191,7 +191,8 @@ class Site:
 
     def usage(self) -> dict[str, probe.Usage]:
         """Return the memory usage of each process."""
-        return {name: process.usage() for name, process in self.processes.items()}
+        worker = probe.read_usage(self.gateway.folder / f"probe{probe.WORKER_SUFFIX}")
+        return {name: each.usage() for name, each in self.processes.items()} | {"worker": worker}
 
     def subscriptions(self) -> dict[str, int]:
         """Return each subject that a process subscribes to, with the messages delivered so far."""

@@ -19,6 +19,7 @@ from smartgw.settings.model import settings_model
 from smartgw_hosts import keyfile
 from tests.support.api import issuer as issuing
 from tests.support.in_process.local_plane import until
+from tests.support.in_process.workers import TaskLauncher
 from tests.support.processes.servers import Nats, free_port
 
 BASE_DOMAIN = "apps.test"
@@ -137,7 +138,9 @@ async def in_process_gateway(
             "proxy": {"trusted_proxies": ["127.0.0.1/32"]},
             "log": {"access": "off", "audit": "off"},
         }
-        smart_gateway = SmartGateway(settings_model().model_validate(sections | machine))
+        smart_gateway = SmartGateway(
+            settings_model().model_validate(sections | machine), TaskLauncher()
+        )
         try:
             await smart_gateway.start()
             core = smart_gateway.core

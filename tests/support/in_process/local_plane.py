@@ -13,7 +13,6 @@ import pytest
 
 from smartgw.app import FEATURES
 from smartgw.control.tenants.records import Tenant
-from smartgw.control.workers.data_plane import DataPlane
 from smartgw.features.apps.queries import changed_apps, linked_apps, routing_update
 from smartgw.features.apps.records import RulesHead, RulesPart, register
 from smartgw.proxy.worker.data_plane import ProcessConfig
@@ -22,6 +21,7 @@ from smartgw.state.config_state import ConfigState, Draft, KeyValueEntry, StateD
 from smartgw.state.kinds import Record, encode, key_of
 from smartgw.state.parts import ID_BYTES, part_name, split_content
 from smartgw.transport.listeners import HTTP, ListeningSocket
+from tests.support.in_process.workers import InProcessPlane
 from tests.support.processes.servers import WAIT_TIMEOUT, free_port
 
 SETTINGS: dict[str, Any] = {
@@ -59,18 +59,18 @@ async def until(condition: Callable[[], object]) -> None:
             await asyncio.sleep(0.005)
 
 
-def data_plane(settings: Settings, listener: socket.socket) -> DataPlane:
+def data_plane(settings: Settings, listener: socket.socket) -> InProcessPlane:
     """Return a data plane in this process, with all features and one HTTP listener."""
     listeners = [ListeningSocket(HTTP, "", listener)]
     modules = tuple(feature.data for feature in FEATURES if feature.data)
-    return DataPlane(settings, listeners, ProcessConfig(modules=modules))
+    return InProcessPlane(settings, listeners, ProcessConfig(modules=modules))
 
 
-def register_apps(plane: DataPlane, state: ConfigState, diff: StateDiff) -> None:
+def register_apps(plane: InProcessPlane, state: ConfigState, diff: StateDiff) -> None:
     """Publish the apps that have changed in a state."""
     plane.register(
         partial(routing_update, state),
-        lambda: (),
+        lambda: changed_apps(state.full_diff()),
         changed_apps(diff),
         linked_apps(diff),
     )
@@ -79,7 +79,7 @@ def register_apps(plane: DataPlane, state: ConfigState, diff: StateDiff) -> None
 class LocalPlane:
     """Serves apps at `APP.apps.test`."""
 
-    def __init__(self, plane: DataPlane, port: int) -> None:
+    def __init__(self, plane: InProcessPlane, port: int) -> None:
         self.plane = plane
         self.state = ConfigState()
         self.port = port
@@ -124,16 +124,13 @@ async def local_plane(
     monkeypatch: pytest.MonkeyPatch, **settings: Any
 ) -> AsyncIterator[LocalPlane]:
     """Run a data plane that has loaded an empty state."""
-    # This would tune the garbage collector of the test process.
-    monkeypatch.setattr("smartgw.base.os.memory.tune_for_traffic", lambda: None)
     with socket.create_server(("127.0.0.1", free_port())) as listener:
         plane = data_plane(Settings.model_validate(SETTINGS | settings), listener)
-        plane.local.start()
+        plane.set_complete(complete=True)
+        await plane.serve()
         try:
-            plane.set_complete(complete=True)
-            await plane.local.listeners.accept()
             local = LocalPlane(plane, listener.getsockname()[1])
             await local.apply()
             yield local
         finally:
-            await plane.local.stop()
+            await plane.close()

@@ -18,7 +18,6 @@ from unittest.mock import AsyncMock, MagicMock, Mock, patch
 from aiohttp import ClientSession, web
 
 from smartgw.control.extensions import Extensions
-from smartgw.control.workers.data_plane import DataPlane
 from smartgw.features.apps.moves.feature import MovesFeature
 from smartgw.features.apps.records import register
 from smartgw.features.hosts.feature import HostsFeature
@@ -46,6 +45,7 @@ from smartgw_hosts.write_guard import WriteGuard
 from tests.support.clients.raw_peer import entry, list_text
 from tests.support.gateways.gateway import identity_of, seed_file
 from tests.support.in_process.local_plane import SETTINGS, register_apps, until
+from tests.support.in_process.workers import InProcessPlane
 from tests.support.processes.servers import WAIT_TIMEOUT, free_port
 
 APPS = ("shop", "blog")
@@ -121,26 +121,25 @@ class WiredGateway:
         self.tunnels = TunnelsFeature(context, self.hosts)
         self.moves = MovesFeature(context)
         self._features = (self.hosts, self.tunnels, self.moves)
-        self.plane = context.data_plane = DataPlane(
+        self.plane = context.data_plane = InProcessPlane(
             settings,
             [ListeningSocket(HTTP, "", listener)],
             ProcessConfig(modules=(TunnelsFeature.data,)),
             challenge=ChallengeFields(self.hosts.notice_for, self.tunnels.keys_to_pin),
         )
-        self.counters = self.plane.local.counters
 
     async def start(self) -> None:
         """Start serving `APPS`, which have no hosts yet."""
         stack, plane = self._stack, self.plane
-        plane.local.start()
-        stack.push_async_callback(plane.local.stop)
+        await plane.serve()
+        stack.push_async_callback(plane.close)
+        self.counters = plane.worker.counters
         for feature in self._features:
             await feature.load()
             stack.push_async_callback(feature.stop)
             stack.push_async_callback(feature.tasks.close)
         await self.hosts.start()
         plane.set_complete(complete=True)
-        await plane.local.listeners.accept()
         await self.write(*(register(app_id=app_id) for app_id in APPS))
         self.client = await stack.enter_async_context(ClientSession())
 
@@ -217,7 +216,7 @@ class WiredGateway:
 
     def routes_to(self, host: WiredHost, app_id: str = "shop") -> bool:
         """Return whether the routing table has a host for an app."""
-        app = self.plane.local.routes.snapshot.app(app_id)
+        app = self.plane.worker.routes.snapshot.app(app_id)
         return app is not None and any(item.host_id == host.host_id for item in app.hosts)
 
     async def send(
@@ -243,14 +242,13 @@ async def wired_gateways(
 ) -> AsyncIterator[list[WiredGateway]]:
     """Run a gateway for each cluster. If there are several, they all have the directory."""
     async with AsyncExitStack() as stack:
-        # This would tune the garbage collector of the test process.
-        stack.enter_context(patch("smartgw.base.os.memory.tune_for_traffic"))
         stack.enter_context(patch("smartgw.features.hosts.tunnels.service.POLL_INTERVAL", 0.02))
         gateways = [WiredGateway(stack, folder, cluster, **settings) for cluster in clusters]
         for gateway in gateways:
             await gateway.start()
             if len(gateways) > 1:
                 gateway.list_clusters(*gateways)
+                await gateway.plane.wait_applied()
         yield gateways
 
 

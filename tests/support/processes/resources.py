@@ -34,9 +34,10 @@ def pinned_gateway(
 ) -> Iterator[Gateway]:
     """Run a gateway with top priority on a dedicated core, and move this process to another.
 
-    A multi-process gateway may use all cores, as it would in production.
+    Several workers and the control process may use all cores, as they would in production.
     """
     gateway_core, load_core = choose_cores()
+    all_cores = os.sched_getaffinity(0)
     has_workers = "workers" in str((changes or {}).get("processes"))
     with contextlib.nullcontext() if has_workers else on_core(gateway_core):
         gateway = kind(cluster, changes)
@@ -44,11 +45,12 @@ def pinned_gateway(
         gateway.start()
     os.sched_setaffinity(0, {load_core})
     if not has_workers:
+        os.sched_setaffinity(gateway.pid, all_cores)
         with contextlib.suppress(OSError):
             # Exclude the threads that it starts, which would otherwise not share the core fairly
             # with its event loop.
             policy = os.SCHED_RR | os.SCHED_RESET_ON_FORK
-            os.sched_setscheduler(gateway.pid, policy, os.sched_param(1))
+            os.sched_setscheduler(gateway.worker_pid, policy, os.sched_param(1))
     prioritize(gateway.pid)
     yield gateway
 

@@ -232,8 +232,12 @@ class Server(abc.ABC):
         while not self._is_stopped() and time.monotonic() < deadline:
             time.sleep(0.001)
 
+    def _stoppable_pids(self) -> list[int]:
+        return [self.pid]
+
     def _is_stopped(self) -> bool:
-        threads = Path(f"/proc/{self.pid}/task").glob("*/stat")
+        pids = self._stoppable_pids()
+        threads = (stat for pid in pids for stat in Path(f"/proc/{pid}/task").glob("*/stat"))
         return all(stat.read_text().rpartition(")")[2].split()[0] == "T" for stat in threads)
 
     def thaw(self) -> None:

@@ -207,7 +207,7 @@ def customers_state(count: int) -> ConfigState:
 
 async def store_entries(settings: Settings, bucket: str, entries: Entries) -> int:
     """Write to an existing bucket with a gateway's credentials. Return the last revision."""
-    client = create_nats_client(settings, "customers", lambda: None, lambda _: None)
+    client = create_nats_client(settings, "customers", lambda _: None)
     inbox = f"_INBOX.smartgw.{settings.cluster}.{settings.gateway}.r.customers"
     replies = asyncio.Queue[bytes]()
     client.subscribe(inbox, lambda _, payload: replies.put_nowait(payload))

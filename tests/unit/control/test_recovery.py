@@ -6,7 +6,7 @@ from unittest.mock import Mock
 import pytest
 
 from smartgw.control.recovery import FILE_NAME, MemoryRecovery
-from smartgw.control.workers.data_plane import OWN_PROCESS, DataPlane
+from smartgw.control.workers.data_plane import DataPlane
 from smartgw.transport.downstream.fullness import FullCause, Fullness
 
 NOW = 1_800_000_000.0
@@ -40,7 +40,6 @@ async def test_the_cause_decides_about_readiness_and_replacement(
     assert (not recovery.missing()) == is_ready
     assert plane.replace_worker.called == is_replaced
     assert end_probation.called == is_replaced
-    assert recovery.is_alive
 
 
 @pytest.mark.parametrize(
@@ -52,10 +51,10 @@ async def test_each_restart_that_cannot_help_doubles_the_next_wait(
 ) -> None:
     for wait in waits:
         recovery = MemoryRecovery(tmp_path, Mock())
-        await recovery.check(plane_with(OWN_PROCESS, cause, wait - 1), NOW)
-        assert recovery.is_alive
-        await recovery.check(plane_with(OWN_PROCESS, cause, wait), NOW)
-        assert not recovery.is_alive
+        for seconds in (wait - 1, wait):
+            plane = plane_with(1, cause, seconds)
+            await recovery.check(plane, NOW)
+            assert plane.replace_worker.called == (seconds == wait)
     (finding,) = MemoryRecovery(tmp_path, Mock()).findings(NOW + 3_599)
     assert finding.facts["times"] == "3 times"
     assert not list(MemoryRecovery(tmp_path, Mock()).findings(NOW + 3_600))
@@ -65,5 +64,6 @@ async def test_a_damaged_or_unwritable_file_prevents_no_replacement(tmp_path: Pa
     (tmp_path / FILE_NAME).write_bytes(b'[{"time": "\xff')
     for folder in (tmp_path, tmp_path / "missing"):
         recovery = MemoryRecovery(folder, Mock())
-        await recovery.check(plane_with(OWN_PROCESS, FullCause.UNKNOWN, 12), NOW)
-        assert not recovery.is_alive
+        plane = plane_with(1, FullCause.UNKNOWN, 12)
+        await recovery.check(plane, NOW)
+        plane.replace_worker.assert_called_once_with(1)

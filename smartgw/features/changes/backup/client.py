@@ -121,7 +121,7 @@ class BucketClient:
 
     def __init__(self, settings: Settings) -> None:
         self._base = settings.state.bucket
-        self.nats = create_nats_client(settings, "backup", lambda: None, self._on_connection)
+        self.nats = create_nats_client(settings, "backup", self._on_connection)
         inbox = f"_INBOX.smartgw.{settings.cluster}.{settings.gateway}"
         self._requests = NatsRequester(self.nats, f"{inbox}.r")
         self._buckets = {

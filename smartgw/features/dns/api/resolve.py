@@ -23,7 +23,7 @@ from smartgw.control.api.operations import (
     ResponseSpec,
     endpoint,
 )
-from smartgw.control.api.quotas import CLIENT, DnsQuota, MeteredCall
+from smartgw.control.api.quotas import CLIENT, DnsQuota
 from smartgw.control.api.responses import ApiError, BadBody, BodyErrors, bad_parameter
 from smartgw.features.dns.service import Nameserver
 from smartgw.proxy.auth.jwt import Role
@@ -150,7 +150,7 @@ class Resolve(Endpoints, tag="dns"):
         access=Access.SIGNED_IN,
         metered=True,
     )
-    async def resolve(self, call: MeteredCall, query: ResolveQuery) -> Reply:
+    async def resolve(self, call: ApiRequest, query: ResolveQuery) -> Reply:
         """Resolve a DNS name."""
         qname, rdtype = _parse_question(query, parameters=True)
         dns, forwarder = await self._charge(call, 1)
@@ -193,7 +193,7 @@ class Resolve(Endpoints, tag="dns"):
         media_type=WIRE,
         metered=True,
     )
-    async def dns_query_get(self, call: MeteredCall, query: WireQuery) -> web.Response:
+    async def dns_query_get(self, call: ApiRequest, query: WireQuery) -> web.Response:
         """Answer a DNS message sent in the URL."""
         try:
             packet = base64.b64decode(query.dns + "=" * (-len(query.dns) % 4), "-_", validate=True)
@@ -220,7 +220,7 @@ class Resolve(Endpoints, tag="dns"):
         """Answer a DNS message sent in the request body."""
         return await self._answer_message(call, call.body)
 
-    async def _answer_message(self, call: MeteredCall, packet: bytes) -> web.Response:
+    async def _answer_message(self, call: ApiRequest, packet: bytes) -> web.Response:
         query = read(packet)
         if query is None or len(packet) > _MAX_MESSAGE_BYTES:
             raise ApiError(400, "bad_query", "the request does not contain a valid DNS query")
@@ -239,7 +239,7 @@ class Resolve(Endpoints, tag="dns"):
         headers = _cache_headers([wire_cache_seconds(response)])
         return web.Response(body=response, content_type=WIRE, headers=headers)
 
-    async def _charge(self, call: MeteredCall, queries: int) -> tuple[Nameserver, Forwarder | None]:
+    async def _charge(self, call: ApiRequest, queries: int) -> tuple[Nameserver, Forwarder | None]:
         """Charge the caller, and return the DNS server and forwarder to use.
 
         The forwarder is None if the caller's queries cannot be forwarded.
@@ -257,7 +257,7 @@ class Resolve(Endpoints, tag="dns"):
         return dns, dns.forwarder if caller.role is Role.SERVICE else None
 
 
-def _tenants(call: MeteredCall) -> Tenants:
+def _tenants(call: ApiRequest) -> Tenants:
     assert call.caller is not None, "the caller must be authenticated"
     return call.caller.permissions.tenants
 

@@ -22,7 +22,6 @@ from dataclasses import dataclass
 from typing import Final, Protocol
 
 from smartgw.features.hosts.registry.anomalies import ClockSkewTracker, Duplicates
-from smartgw.features.hosts.registry.loop_lag import Lag
 from smartgw.features.hosts.registry.pool import Pool
 from smartgw.features.hosts.registry.records import (
     Action,
@@ -181,7 +180,6 @@ class Discovery:
         self._large_hosts: set[str] = set()
         self._granted: dict[str, tuple[str, ...]] = {}
         self._flush_timer: asyncio.TimerHandle | None = None
-        self.lag = Lag()
         self.clock_skew = ClockSkewTracker()
         self.duplicates = Duplicates()
         self.counters: dict[str, int] = dict.fromkeys(("proofs", "proofs_failed", "stalls"), 0)
@@ -294,13 +292,8 @@ class Discovery:
             await asyncio.sleep(RETRY_SECONDS)
 
     async def _tick_loop(self) -> None:
-        """Tick at regular intervals, and record how late the event loop runs each tick."""
         while True:
-            delay = until_tick(TICK_SECONDS, time.monotonic())
-            due = self._clock() + delay
-            await asyncio.sleep(delay)
-            now = self._clock()
-            self.lag.record(max(0.0, now - due), now)
+            await asyncio.sleep(until_tick(TICK_SECONDS, time.monotonic()))
             with self._tasks.guard("host discovery"):  # leases cannot wait for a backoff
                 self._tick()
 

@@ -117,9 +117,8 @@ class TunnelsFeature(Feature):
         plane = self.context.data_plane
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(HANDOVER_SECONDS / 2):
-                if plane.slots:
-                    await plane.wait_applied()
-                    await plane.refresh()
+                await plane.wait_applied()
+                await plane.refresh()
                 while plane.filling:
                     await asyncio.sleep(0.05)
                     await plane.refresh()

@@ -407,7 +407,7 @@ class OutageRecording:
             return downtime(self._name, "gateway_stopped", now)
         workers = context.data_plane.slots
         full = [item.seconds for item in context.data_plane.full_processes().values()]
-        if len(full) >= max(1, len(workers)) and min(full) >= _FULL_SECONDS:
+        if len(full) >= len(workers) and min(full) >= _FULL_SECONDS:
             return downtime(self._name, "gateway_memory_full", now - min(full))
         has_lost_workers = any(worker.restarts.count for worker in workers)
         if has_lost_workers and not any(worker.serving.is_set() for worker in workers):

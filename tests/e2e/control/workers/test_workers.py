@@ -26,7 +26,7 @@ from tests.support.gateways.generations import (
     workers,
 )
 from tests.support.hosts.tunnel_hosts import StartAnyHost, revoke
-from tests.support.processes.servers import alive, command
+from tests.support.processes.servers import alive
 
 TWO_WORKERS: Config = {"processes": {"workers": 2, "shutdown_delay": 0, "drain_timeout": 2.0}}
 
@@ -151,8 +151,8 @@ def test_a_worker_that_dies_while_it_starts_is_replaced(workers_cluster: Cluster
     gateway = Gateway(workers_cluster, TWO_WORKERS)
     try:
         gateway.spawn()
-        wait_until(lambda: _worker_pids(gateway))
-        os.kill(_worker_pids(gateway)[0], signal.SIGKILL)
+        wait_until(lambda: gateway.worker_pids())
+        os.kill(gateway.worker_pids()[0], signal.SIGKILL)
         wait_until(gateway.ready)
         assert len(serving_pids(gateway)) == 2
         assert "was killed by signal 9; restarting" in gateway.log()
@@ -165,7 +165,7 @@ def test_reload_during_startup_is_deferred(workers_cluster: Cluster) -> None:
     gateway = Gateway(workers_cluster, TWO_WORKERS)
     try:
         gateway.spawn()
-        wait_until(lambda: _worker_pids(gateway))
+        wait_until(lambda: gateway.worker_pids())
         gateway.signal(signal.SIGHUP)
         wait_until(lambda: "configuration reloaded" in gateway.log())
         wait_until(gateway.ready)
@@ -179,25 +179,37 @@ def test_no_worker_starts_during_drain(workers_cluster: Cluster) -> None:
     try:
         survivor = max(serving_pids(gateway))
         while "restarting it in 2.00 s" not in gateway.log():
-            for pid in _worker_pids(gateway):
+            for pid in gateway.worker_pids():
                 if pid != survivor:
                     os.kill(pid, signal.SIGKILL)
             time.sleep(0.02)
         assert drain(gateway)[0] == 0
-        for pid in _worker_pids(gateway):
+        for pid in gateway.worker_pids():
             if pid != survivor:
                 os.kill(pid, signal.SIGKILL)  # the command was slow enough for a worker to start
         time.sleep(2.5)
-        assert _worker_pids(gateway) == [survivor]
+        assert gateway.worker_pids() == [survivor]
         assert drain(gateway, undo=True)[0] == 0
         wait_until(lambda: len(serving_pids(gateway)) == 2)
     finally:
         gateway.stop()
 
 
-def _worker_pids(gateway: Gateway) -> list[int]:
-    """Return the gateway's worker processes, whether or not they are serving yet."""
-    return [child for child in sorted(children(gateway.pid)) if "--channel" in command(child)]
+def test_only_the_control_process_has_a_lower_priority(workers_cluster: Cluster) -> None:
+    """A single worker needs no Redis, and clients wait in the listener while it is replaced."""
+    with Gateway(workers_cluster) as gateway:
+        normal = os.getpriority(os.PRIO_PROCESS, first := gateway.worker_pid)
+        wait_until(lambda: os.getpriority(os.PRIO_PROCESS, gateway.pid) > normal)
+        os.kill(first, signal.SIGKILL)
+        wait_for_exit([first])
+        assert gateway.request("unknown.example").status == 404
+        assert os.getpriority(os.PRIO_PROCESS, gateway.worker_pid) == normal
+
+
+def test_visitors_do_not_wait_for_the_control_process(workers_cluster: Cluster) -> None:
+    with Gateway(workers_cluster) as gateway:
+        os.kill(gateway.pid, signal.SIGSTOP)
+        assert gateway.request("unknown.example").status == 404
 
 
 def test_a_stuck_worker_is_replaced(workers_cluster: Cluster, two_worker_gateway: Gateway) -> None:

@@ -183,16 +183,12 @@ def test_ack_means_every_process_applied_the_change(gateway_pair: list[Gateway],
 @contextlib.contextmanager
 def frozen_worker(gateway: Gateway) -> Iterator[None]:
     """Pause one of a gateway's workers."""
-    pid = gateway.pid
-    children = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
-    worker = next(
-        child for child in children if "--channel" in Path(f"/proc/{child}/cmdline").read_text()
-    )
-    os.kill(int(worker), signal.SIGSTOP)
+    worker = gateway.worker_pids()[0]
+    os.kill(worker, signal.SIGSTOP)
     try:
         yield
     finally:
-        os.kill(int(worker), signal.SIGCONT)
+        os.kill(worker, signal.SIGCONT)
 
 
 def test_frozen_worker_delays_the_ack(gateway_pair: list[Gateway]) -> None:

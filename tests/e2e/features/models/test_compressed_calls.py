@@ -49,7 +49,7 @@ def chat(padding: int = 0) -> bytes:
 
 
 def peak_memory(metered: BudgetGateway) -> int:
-    text = Path(f"/proc/{metered.gateway.pid}/status").read_text()
+    text = Path(f"/proc/{metered.gateway.worker_pid}/status").read_text()
     return int(text.partition("VmHWM:")[2].split()[0]) * 1024
 
 

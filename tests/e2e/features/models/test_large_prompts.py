@@ -89,7 +89,7 @@ def _post(port: int, hostname: str, body: bytes, source: str = "") -> RawRespons
 
 def _growth(gateway: Gateway) -> Callable[[], float]:
     """Return a function that reports the gateway's peak memory growth since now, in MiB."""
-    process = Path(f"/proc/{gateway.pid}")
+    process = Path(f"/proc/{gateway.worker_pid}")
 
     def peak() -> float:
         return int(re.findall(r"VmHWM:\s+(\d+)", (process / "status").read_text())[0]) / 1_024

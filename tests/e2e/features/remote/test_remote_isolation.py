@@ -36,7 +36,11 @@ def apps(name: str, count: int) -> Iterator[App]:
 def contents(gateway: Gateway) -> Iterator[bytes]:
     """Yield the contents of a gateway's files and of its writable memory."""
     yield from (path.read_bytes() for path in gateway.folder.rglob("*") if path.is_file())
-    process = Path(f"/proc/{gateway.pid}")
+    for pid in (gateway.pid, *gateway.worker_pids()):
+        yield from writable_memory(Path(f"/proc/{pid}"))
+
+
+def writable_memory(process: Path) -> Iterator[bytes]:
     with (process / "mem").open("rb", buffering=0) as memory:
         for line in (process / "maps").read_text().splitlines():
             if line.split()[1].startswith("rw"):

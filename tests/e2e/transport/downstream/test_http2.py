@@ -17,7 +17,14 @@ import pytest
 from tests.support.apps.upstreams import Connection, Request, accept_websocket, per_request
 from tests.support.clients.http2 import Http2Client
 from tests.support.clients.tls import client_context, https_settings
-from tests.support.gateways.gateway import BASE_DOMAIN, Cluster, Gateway, MakeHost, wait_until
+from tests.support.gateways.gateway import (
+    BASE_DOMAIN,
+    Cluster,
+    Gateway,
+    MakeHost,
+    wait_until,
+    whole_gateway,
+)
 from tests.support.hosts.tunnel_hosts import StartAnyHost
 
 
@@ -616,7 +623,9 @@ def limited_gateway(cluster: Cluster) -> Iterator[Gateway]:
     """A gateway with low per-address limits."""
     # An address may buffer a quarter of the memory. Together with the idle process's 110 MiB, that
     # must stay well below 80%, where the last resort would close the connection first.
-    instance = cluster.gateway({"limits": {"memory_mib": 320, "connections_per_address": 8}})
+    instance = cluster.gateway(
+        {"limits": {"memory_mib": whole_gateway(320), "connections_per_address": 8}}
+    )
     yield instance
     instance.stop()
 

@@ -66,7 +66,7 @@ async def test_a_canceled_write_delays_the_confirmation(gateway: WiredGateway) -
     write = asyncio.create_task(gateway.send("POST", "/slow"))
     await until(lambda: host.requests)
     write.cancel()
-    await until(lambda: not list(gateway.plane.local.listeners.server.exchanges()))
+    await until(lambda: not list(gateway.plane.worker.listeners.server.exchanges()))
     await gateway.place("c1", 1, "c2")
     assert not await is_confirmed(gateway)
 
@@ -101,9 +101,9 @@ async def test_a_gateway_without_nats_learns_of_a_move_from_a_peer(tmp_path: Pat
         await current.add_host()
         for gateway in (stale, current):
             await gateway.place("c1", 2)
-        fence = stale.plane.local.proxy.targets.fence
+        fence = stale.plane.worker.proxy.targets.fence
         published: list[Any] = []
-        stale.plane.local.handlers.subscribe(topics.MISSED_MOVES, published.append)
+        stale.plane.worker.handlers.subscribe(topics.MISSED_MOVES, published.append)
         stale.context.heartbeat.is_in_step.return_value = False
         stale.context.store.has_quorum.return_value = False
         stale.context.store.sync_with_quorum.side_effect = StateUnavailable("no quorum")

@@ -19,6 +19,7 @@ from smartgw.state import comparison, jetstream, watcher
 from smartgw_hosts import keyfile
 from smartgw_hosts.nats_client.client import NatsClient
 from tests.support.in_process.gateway import BASE_DOMAIN, in_process_gateway
+from tests.support.in_process.workers import TaskLauncher
 from tests.support.processes.servers import Nats, free_port
 from tests.support.state.state_stores import until
 
@@ -73,7 +74,7 @@ async def test_only_a_gateway_without_a_copy_waits_for_the_certificates(tmp_path
             "processes": {"workers": 1},
             "log": {"access": "off", "audit": "off"},
         }
-        gateway = SmartGateway(settings_model().model_validate(sections))
+        gateway = SmartGateway(settings_model().model_validate(sections), TaskLauncher())
         try:
             await gateway.start()
             yield gateway.core

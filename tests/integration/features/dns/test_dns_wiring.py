@@ -26,6 +26,7 @@ from tests.support.api import issuer as issuing
 from tests.support.dns.resolvers import Resolver, respond_with_address, respond_with_loopback
 from tests.support.gateways.features import find_feature
 from tests.support.in_process.gateway import InProcessGateway, Response, in_process_gateway
+from tests.support.in_process.workers import worker_of
 from tests.support.processes.servers import WAIT_TIMEOUT, free_port
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
@@ -164,7 +165,7 @@ async def query_both_ways(
 
     Return whether it was answered in the process, and the response.
     """
-    targets = gateway.core.data_plane.local.proxy.targets
+    targets = worker_of(gateway.core.data_plane).proxy.targets
     direct = targets.answer_directly
     assert direct is not None
     taken: list[bool] = []

@@ -33,6 +33,7 @@ from tests.integration.app.test_lifecycle import settings_in
 from tests.support.gateways.features import find_feature
 from tests.support.gateways.gateway import identity_of
 from tests.support.hosts.enrollments import StoredRecords
+from tests.support.in_process.workers import TaskLauncher
 
 KEY, OTHER_KEY = identity_of("one").public_key, identity_of("other").public_key
 HOSTS = [f"h{number}" for number in range(300)]
@@ -54,7 +55,7 @@ def grant_of(host_id: str) -> Enrollment:
 @asynccontextmanager
 async def connected_fleet(folder: Path) -> AsyncIterator[tuple[HostsFeature, StoredRecords]]:
     """Yield the hosts of a gateway to which all of `FLEET` is connected, and its state."""
-    core = Core(settings_in(folder), Mock(Listeners, dns=()), app.create_features, as_json=False)
+    core = Core(settings_in(folder), Mock(Listeners, dns=()), app.create_features, TaskLauncher())
     core.data_plane = Mock(replica_ids=[])
     hosts = find_feature(core.features, HostsFeature)
     tunnels = find_feature(core.features, TunnelsFeature)

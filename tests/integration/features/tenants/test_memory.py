@@ -13,6 +13,7 @@ from smartgw.features.tenants.feature import TenantsFeature
 from smartgw_dns.zones import master
 from tests.support.in_process.gateway import BASE_DOMAIN, in_process_gateway
 from tests.support.in_process.local_plane import until
+from tests.support.in_process.workers import worker_of
 from tests.support.processes.servers import Nats
 
 pytestmark = pytest.mark.filterwarnings("ignore:Sending a large body")
@@ -121,7 +122,7 @@ async def test_a_full_gateway_refuses_growth_but_nothing_that_closes_or_frees(mo
 
         await gateway.ok("PUT tenants/acme", {"suspended": True})
         await until(lambda: not size_problems(gateway))
-        snapshot = gateway.core.data_plane.local.routes.snapshot
+        snapshot = worker_of(gateway.core.data_plane).routes.snapshot
         assert snapshot.app("big").config.rules.rows == ()
         visit = await gateway.request("GET /", host=f"wiki.{BASE_DOMAIN}")
         assert visit.status == 503

@@ -10,7 +10,6 @@ import pytest
 
 from smartgw.base.errors import Reason
 from smartgw.control.limit_table import open_limit_table
-from smartgw.control.workers.data_plane import DataPlane
 from smartgw.proxy.worker.data_plane import ProcessConfig
 from smartgw.routing.clusters.forward_tokens import NONCE_BYTES, Keyring, TokenSigner
 from smartgw.settings.gateway import Settings
@@ -20,6 +19,7 @@ from smartgw.transport.listeners import HTTP, ListeningSocket
 from tests.support.gateways.gateway import identity_of
 from tests.support.in_process.local_plane import SETTINGS, LocalPlane
 from tests.support.in_process.proxy import ADMITTED, InProcessProxy
+from tests.support.in_process.workers import InProcessPlane
 from tests.support.processes.servers import Valkey
 
 CLIENT, PEER = "192.0.2.1", "198.51.100.1"
@@ -112,11 +112,10 @@ async def test_a_refused_forward_is_not_charged_to_the_peer() -> None:
 async def start_process(stack: AsyncExitStack, settings: Settings, table: int | None) -> LocalPlane:
     listener = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
     sockets = [ListeningSocket(HTTP, "", listener)]
-    plane = DataPlane(settings, sockets, ProcessConfig(limit_table=table))
-    plane.local.start()
-    stack.push_async_callback(plane.local.stop)
+    plane = InProcessPlane(settings, sockets, ProcessConfig(limit_table=table))
     plane.set_complete(complete=True)
-    await plane.local.listeners.accept()
+    await plane.serve()
+    stack.push_async_callback(plane.close)
     local = LocalPlane(plane, listener.getsockname()[1])
     await local.apply()
     return local
@@ -133,7 +132,6 @@ async def start_process(stack: AsyncExitStack, settings: Settings, table: int | 
     ],
 )
 async def test_the_processes_of_a_cluster_share_their_counts(
-    monkeypatch: pytest.MonkeyPatch,
     workers: int,
     second_cluster: str,
     *,
@@ -141,7 +139,6 @@ async def test_the_processes_of_a_cluster_share_their_counts(
     is_shared: bool,
     uses_redis: bool,
 ) -> None:
-    monkeypatch.setattr("smartgw.base.os.memory.tune_for_traffic", lambda: None)
     async with AsyncExitStack() as stack:
         valkey = stack.enter_context(Valkey())
         sections: dict[str, Any] = SETTINGS | {
@@ -155,9 +152,10 @@ async def test_the_processes_of_a_cluster_share_their_counts(
             await start_process(stack, Settings.model_validate(sections | {"cluster": name}), table)
             for name in ("c1", second_cluster)
         ]
-        # With workers, only the control process is told.
+        # Several workers learn this from their table.
         for process in (first, second) if workers == 1 else (first,):
-            process.plane.local.proxy.limits.selector.set_alone(is_alone)
+            process.plane.set_alone(is_alone)
+            await process.plane.wait_applied()
         statuses = [(await process.get("unknown")).status for process in (first, second, first)]
         assert statuses == [404, 404, 429 if is_shared else 404]
         assert ("unknown" in valkey.request("KEYS", "*")) is uses_redis

@@ -326,20 +326,20 @@ async def test_only_the_sole_user_of_a_valkey_counts_by_itself(
     await store.write(Installation(id="i", domain="test", nats_account="", nats_system_account=""))
     for number, cluster in enumerate(clusters, 1):
         await store.write(machine(f"g{number}", cluster))
-    feature, selector = find_feature(gateway.core.features, GatewaysFeature), Mock()
+    feature, plane = find_feature(gateway.core.features, GatewaysFeature), Mock()
     context = Mock(settings=Mock(cluster="east", redis=Mock(servers=("redis://own",))))
-    context.data_plane.local.proxy.limits.selector = selector
+    context.data_plane = plane
     monkeypatch.setattr(feature, "context", context)
     directory = Mock(redis_url="redis://own" if has_own_valkey else "redis://other")
     monkeypatch.setattr(feature, "_directory", directory)
     feature.apply(store.state, StateDiff({}))
     monkeypatch.undo()
-    selector.set_alone.assert_called_once_with(is_alone)
+    plane.set_alone.assert_called_once_with(is_alone)
 
 
-async def test_only_workers_get_a_shared_table(gateway: InProcessGateway) -> None:
+async def test_only_several_workers_get_a_shared_table(gateway: InProcessGateway) -> None:
     plane = gateway.core.data_plane
-    assert (plane.local.process.limit_table is not None) is bool(plane.slots)
+    assert (plane.local.process.limit_table is not None) is (len(plane.slots) > 1)
 
 
 async def test_high_limits_are_counted_in_batches_only_with_siblings(

@@ -112,7 +112,7 @@ async def test_a_generation_is_published_although_writes_keep_coming(
     await until(lambda: compiler.started)
     for number in range(20):
         gateway.write(long_rules_app("noisy", "noisy", f"write {number}"))
-    await until(lambda: gateway.plane.local.routes._register_timer is None)
+    await until(lambda: gateway.plane.settled)
     assert not first.done()
     compiler.permits.release()
     await until(first.done)
@@ -130,7 +130,7 @@ async def test_unchanged_rules_are_not_compiled_again(
     await gateway.apply(long_rules_app("noisy", "noisy", "new"))
     for limit in (100, 101):
         await gateway.apply([register(app_id="noisy", tenant="noisy", limit=limit)])
-        vhost = gateway.plane.local.routes.snapshot.app("noisy")
+        vhost = gateway.plane.worker.routes.snapshot.app("noisy")
         assert vhost is not None
         assert vhost.config.limit == limit
     assert await gateway.get("noisy") == (200, "new")
@@ -184,7 +184,7 @@ async def test_a_worker_keeps_handling_messages_during_a_backlog(
 ) -> None:
     sent: list[Message] = []
     worker = Worker(())
-    worker._plane = gateway.plane.local
+    worker._plane = gateway.plane.worker
     worker._channel = cast("Channel", SimpleNamespace(send=sent.append))
 
     async def send(change: list[Record]) -> None:

@@ -4,13 +4,12 @@ import asyncio
 import contextlib
 import json
 import socket
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Sequence
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, cast
 
 import pytest
 
-from smartgw.control.workers.data_plane import DataPlane
 from smartgw.features.apps.records import App, RulesHead, app_key, register
 from smartgw.proxy.worker.channel import Ack, Message, Signal
 from smartgw.proxy.worker.drain import DrainStep
@@ -25,6 +24,7 @@ from smartgw_hosts.servers import stop_listening
 from tests.support.gateways.gateway import identity_of
 from tests.support.hosts.challenges import without_challenges as without_challenges
 from tests.support.in_process.local_plane import data_plane, register_apps
+from tests.support.in_process.workers import InProcessPlane
 from tests.support.processes.servers import WAIT_TIMEOUT, free_port
 
 pytestmark = pytest.mark.usefixtures("without_challenges")
@@ -48,7 +48,7 @@ class Rig:
     The host responds only while `released` is set.
     """
 
-    def __init__(self, traffic: DataPlane, port: int) -> None:
+    def __init__(self, traffic: InProcessPlane, port: int) -> None:
         self.traffic = traffic
         self.port = port
         self.released = asyncio.Event()
@@ -57,18 +57,22 @@ class Rig:
         self._served: list[asyncio.Task[None]] = []
 
     async def start(self) -> None:
-        self.traffic.local.start()
         register_apps(self.traffic, *ConfigState().with_change({app_key("shop"): App("shop")}))
         self.traffic.set_complete(True)
-        await self.traffic.local.listeners.accept()
+        await self.traffic.serve()
         self._server = await asyncio.start_server(self._serving, "0.0.0.0", 0)
         self.host_port = self._server.sockets[0].getsockname()[1]
 
     async def stop(self) -> None:
         self.released.set()
-        await self.traffic.local.stop()
+        await self.traffic.close()
         await stop_listening(self._server)
         await asyncio.gather(*self._served)
+
+    async def apply(self, updates: list[HostUpdate], removed: Sequence[str] = ()) -> None:
+        """Publish hosts, and wait until the worker has received them."""
+        self.traffic.apply(updates, removed)
+        await self.traffic.wait_applied()
 
     def address(self, number: int) -> str:
         """Return one of the host's many loopback addresses."""
@@ -113,10 +117,8 @@ async def until(condition: Callable[[], object]) -> None:
 
 
 @pytest.fixture
-async def rig(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Rig]:
+async def rig() -> AsyncIterator[Rig]:
     """Yield a running rig without any hosts."""
-    # Otherwise the data plane would retune this process's garbage collector.
-    monkeypatch.setattr("smartgw.base.os.memory.tune_for_traffic", lambda: None)
     listening = socket.create_server(("127.0.0.1", 0))
     settings = Settings.model_validate(
         {
@@ -139,7 +141,7 @@ async def rig(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Rig]:
 
 def pool_counts(rig: Rig) -> tuple[int, int]:
     """Return the number of connection pools and of the table entries that refer to them."""
-    pools = rig.traffic.local.pools
+    pools = rig.traffic.worker.pools
     return sum(map(len, pools._by_host.values())), len(pools._by_entry)
 
 
@@ -147,25 +149,25 @@ async def test_a_host_that_moves_leaves_nothing_behind(rig: Rig) -> None:
     """After 100 address changes with requests in flight, only one pool remains."""
     for number in range(100):
         rig.released.clear()
-        rig.traffic.apply([update("h", rig.address(number))], ())
+        await rig.apply([update("h", rig.address(number))], ())
         answer = asyncio.create_task(rig.request())
         await until(lambda number=number: rig.started_count > number)  # type: ignore[misc]
-        rig.traffic.apply([update("h", rig.address(number + 1))], ())
+        await rig.apply([update("h", rig.address(number + 1))], ())
         rig.released.set()
         assert await answer == 200
     await until(lambda: pool_counts(rig)[0] <= 1)
     assert await rig.request() == 200
     assert pool_counts(rig) == (1, 1)
-    assert rig.traffic.local.counters.upstream_connections <= 2
+    assert rig.traffic.worker.counters.upstream_connections <= 2
 
 
 async def test_a_new_process_at_the_same_address_gets_new_connections(rig: Rig) -> None:
     """The earlier process finishes its request, and gets no more on that connection."""
     rig.released.clear()
-    rig.traffic.apply([update("h", rig.address(0), boot=1)], ())
+    await rig.apply([update("h", rig.address(0), boot=1)], ())
     answer = asyncio.create_task(rig.request())
     await until(lambda: rig.started_count)
-    rig.traffic.apply([update("h", rig.address(0), boot=2)], ())
+    await rig.apply([update("h", rig.address(0), boot=2)], ())
     rig.released.set()
     assert await answer == 200
     await until(rig._served[0].done)
@@ -175,28 +177,28 @@ async def test_a_new_process_at_the_same_address_gets_new_connections(rig: Rig) 
 async def test_a_change_of_weight_keeps_the_connections(rig: Rig) -> None:
     """A weight change neither closes nor opens a connection."""
     for weight in range(1, 50):
-        rig.traffic.apply([update("h", rig.address(0), weight=weight)], ())
+        await rig.apply([update("h", rig.address(0), weight=weight)], ())
         assert await rig.request() == 200
-    assert rig.traffic.local.counters.upstream_connections_total == 1
+    assert rig.traffic.worker.counters.upstream_connections_total == 1
     assert pool_counts(rig) == (1, 1)
 
 
 @pytest.mark.parametrize("forgotten", [False, True])
 async def test_connections_to_a_revoked_host_are_aborted(rig: Rig, forgotten: bool) -> None:
     """Revoking an enrollment aborts the host's requests, even after it left the table."""
-    rig.traffic.apply([update("h", rig.address(0))], ())
+    await rig.apply([update("h", rig.address(0))], ())
     rig.released.clear()
     answer = asyncio.create_task(rig.request())
     await until(lambda: rig.started_count == 1)
-    rig.traffic.apply([update("h", rig.address(0), routed=False)], ())
+    await rig.apply([update("h", rig.address(0), routed=False)], ())
     await asyncio.sleep(0.02)
     assert not answer.done()
     if forgotten:
-        rig.traffic.apply((), ["h"])
+        await rig.apply([], ["h"])
     else:
-        rig.traffic.apply([update("h", rig.address(0), routed=False, cut=True)], ())
+        await rig.apply([update("h", rig.address(0), routed=False, cut=True)], ())
     assert await answer == 502
-    await until(lambda: rig.traffic.local.counters.upstream_connections == 0)
+    await until(lambda: rig.traffic.worker.counters.upstream_connections == 0)
     assert pool_counts(rig) == (0, 0)
 
 
@@ -204,17 +206,17 @@ async def test_four_hundred_hosts_that_cannot_be_reached(rig: Rig) -> None:
     """A request tries at most four hosts and then fails cleanly."""
     port = free_port()
     hosts = [update(f"h{n}", f"http://127.0.1.{n % 250 + 1}:{port}") for n in range(400)]
-    rig.traffic.apply(hosts, ())
+    await rig.apply(hosts, ())
     for number in range(1, 60):
         assert await rig.request() in (502, 503)
-        assert rig.traffic.local.counters.upstream_attempt_failures == 4 * number
-    assert rig.traffic.local.counters.requests_in_flight == 0
+        assert rig.traffic.worker.counters.upstream_attempt_failures == 4 * number
+    assert rig.traffic.worker.counters.requests_in_flight == 0
 
 
 async def test_an_ipv6_network_counts_as_one_client(rig: Rig) -> None:
     """The per-address connection limit applies to an entire IPv6 /64."""
 
-    listening = rig.traffic.local.listeners.server
+    listening = rig.traffic.worker.listeners.server
 
     def client(peer: str) -> Http1Downstream:
         return Http1Downstream(listening, b"http", peer)
@@ -239,39 +241,40 @@ async def test_many_registered_apps_are_one_change(rig: Rig) -> None:
     state, diff = draft.build(len(apps), "b")
     assert await rig.request() == 503  # no_upstream
     rig.traffic.set_complete(False)
+    await rig.traffic.wait_applied()
     register_apps(rig.traffic, state, diff)
     rig.traffic.set_complete(True)
-    assert not rig.traffic.local.routes.snapshot.complete
-    await until(lambda: rig.traffic.local.routes.snapshot.complete)
-    route = rig.traffic.local.routes.snapshot.lookup(b"4711.example")
+    await until(lambda: not rig.traffic.worker.routes.snapshot.complete)
+    await until(lambda: rig.traffic.worker.routes.snapshot.complete)
+    route = rig.traffic.worker.routes.snapshot.lookup(b"4711.example")
     assert route is not None
     assert (route.app_id, route.hosts) == ("app-4711", ())
     assert await rig.request() == 503  # app_suspended
-    assert rig.traffic.local.routes.snapshot.lookup(
+    assert rig.traffic.worker.routes.snapshot.lookup(
         b"shop.apps.test"
-    ) is rig.traffic.local.routes.snapshot.app("shop")
+    ) is rig.traffic.worker.routes.snapshot.app("shop")
     register_apps(rig.traffic, ConfigState(), diff)
-    await until(lambda: len(rig.traffic.local.routes.snapshot.apps) == 0)
+    await until(lambda: len(rig.traffic.worker.routes.snapshot.apps) == 0)
 
 
 async def test_requests_are_served_while_hosts_add_many_apps(rig: Rig) -> None:
     """A request is served and a host is revoked before the table has all apps."""
-    rig.traffic.apply([update("h", rig.address(0))], ())
+    await rig.apply([update("h", rig.address(0))], ())
     apps = tuple(f"app-{number}" for number in range(1000))
     register_apps(rig.traffic, *ConfigState().with_change({app_key(apps[0]): App(apps[0])}))
     await until(lambda: rig.traffic.settled)
-    rig.traffic.apply([update(f"h{n}", rig.address(1), apps=apps) for n in range(200)], ())
+    await rig.apply([update(f"h{n}", rig.address(1), apps=apps) for n in range(200)], ())
     assert await rig.request() == 200
     rig.released.clear()
     answer = asyncio.create_task(rig.request())
     await until(lambda: rig.started_count == 2)
-    rig.traffic.apply([update("h", rig.address(0), routed=False, cut=True)], ())
+    await rig.apply([update("h", rig.address(0), routed=False, cut=True)], ())
     assert (await answer, await rig.request()) == (502, 503)
-    routes = rig.traffic.local.routes
+    routes = rig.traffic.worker.routes
     await until(
         lambda: any(app.app_id in apps and app.hosts for app in routes.snapshot.apps.values())
     )
-    assert rig.traffic.filling
+    assert routes.table.filling
 
 
 async def test_requests_are_served_while_long_rules_are_compiled(rig: Rig) -> None:
@@ -285,19 +288,19 @@ async def test_requests_are_served_while_long_rules_are_compiled(rig: Rig) -> No
     state, diff = draft.build(2, "b")
     register_apps(rig.traffic, state, diff)
     assert not rig.traffic.settled
-    await until(lambda: rig.traffic.settled)
+    await rig.traffic.wait_applied()
     assert await rig.request() == 404  # no_route
 
 
 async def test_a_new_worker_applies_changes_while_its_table_fills(rig: Rig) -> None:
     """The worker acknowledges changes at once and never routes to a revoked host."""
     worker, sent = Worker(()), list[Message]()
-    worker._plane = rig.traffic.local
+    worker._plane = rig.traffic.worker
     worker._channel = cast("Channel", SimpleNamespace(send=sent.append))
-    rig.traffic.apply([update("h", rig.address(0), apps=tuple(map(str, range(200))))], ())
+    await rig.apply([update("h", rig.address(0), apps=tuple(map(str, range(200))))], ())
     barrier = Ack(APPLIED_BARRIER.name, 1)
     await worker._handle(Signal.ACCEPT)
     await worker._handle(barrier)
     await worker._handle(DrainStep.RETIRE)
     assert sent == [barrier, Signal.STARTED]
-    assert not rig.traffic.filling
+    assert not rig.traffic.worker.routes.table.filling

@@ -30,7 +30,7 @@ async def started(monkeypatch):
     monkeypatch.setattr(change_queue, "with_compiled_rules", record)
     monkeypatch.setattr(change_queue, "_MAX_COMPILED_AT_START", 0)
     async with local_plane(monkeypatch) as local:
-        local.plane.local.routes.changes.loaded = False
+        local.plane.worker.routes.changes.loaded = False
         await local.apply(
             app_with_rules("shop", "acme", GUARDED),
             app_with_rules("blog", "acme", static_response_rules("old")),
@@ -45,14 +45,14 @@ async def test_the_first_request_gets_the_rules_and_their_guards(started):
     assert (await local.get("shop", "/admin")).status == 403
     assert await local.get("shop") == (200, "public")
     assert compiled == ["large", "shop"]
-    snapshot = local.plane.local.routes.snapshot
+    snapshot = local.plane.worker.routes.snapshot
     assert snapshot.app("shop") is snapshot.lookup(b"shop.apps.test")
     assert snapshot.app("shop").config.protection is not None
 
 
 async def test_a_change_replaces_rules_that_were_never_used(started):
     local, _ = started
-    before = local.plane.local.routes.snapshot
+    before = local.plane.worker.routes.snapshot
     await local.apply(app_with_rules("blog", "acme", static_response_rules("new")))
     assert before.app("blog").config.rules.readable  # as for a request that began earlier
     assert await local.get("blog") == (200, "new")
@@ -62,7 +62,7 @@ async def test_a_change_replaces_rules_that_were_never_used(started):
 
 async def test_a_suspension_applies_before_the_first_use(started):
     local, _ = started
-    routes = local.plane.local.routes
+    routes = local.plane.worker.routes
     routes.force_suspended(["blog"], forced=True)
     assert (await local.get("blog")).status == 503
     routes.force_suspended(["blog"], forced=False)

@@ -17,6 +17,7 @@ from smartgw.transport.exchange import Sent
 from smartgw.transport.memory_limit import CONNECTION_BYTES
 from smartgw_hosts.http.heads import HeadLimits
 from tests.support.clients.http2_frames import literal
+from tests.support.gateways.gateway import whole_gateway
 from tests.support.hosts.raw_tunnel_host import END_HEADERS, HEADERS, SETTINGS, frame
 from tests.support.in_process.local_plane import until
 from tests.support.in_process.proxy import InProcessProxy
@@ -54,7 +55,7 @@ class Gateway:
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, stack: contextlib.ExitStack) -> None:
         self.app = InProcessProxy(
-            limits={"memory_mib": LIMIT_MIB}, proxy={"trusted_proxies": [PROXY]}
+            limits={"memory_mib": whole_gateway(LIMIT_MIB)}, proxy={"trusted_proxies": [PROXY]}
         )
         self.app.put_app("a")
         self.loop = asyncio.get_running_loop()

@@ -15,6 +15,7 @@ from smartgw.transport.downstream.listener import Listener
 from smartgw.transport.sockets import buffer_bytes
 from smartgw.transport.timeouts import DeadlineChecker
 from smartgw_hosts.http.heads import HeadLimits
+from tests.support.gateways.gateway import whole_gateway
 from tests.support.in_process.local_plane import until
 from tests.support.in_process.proxy import InProcessProxy
 
@@ -28,7 +29,7 @@ class Container:
     """A listener whose cgroup appears to have any amount of socket buffers."""
 
     def __init__(self, statistics: Path, stack: contextlib.ExitStack) -> None:
-        app = InProcessProxy(limits={"memory_mib": LIMIT >> 20})
+        app = InProcessProxy(limits={"memory_mib": whole_gateway(LIMIT >> 20)})
         self.loop = asyncio.get_running_loop()
         checker = DeadlineChecker(self.loop, 1.0)
         checker.start()

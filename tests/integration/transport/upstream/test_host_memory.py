@@ -19,7 +19,7 @@ from smartgw.transport.upstream.tunnel_client import TunnelHttp2Client
 from smartgw_hosts.protocol.challenge import ChallengeResponder
 from tests.support.apps.upstreams import Upstream
 from tests.support.clients.raw_http import Downstream
-from tests.support.gateways.gateway import identity_of
+from tests.support.gateways.gateway import identity_of, whole_gateway
 from tests.support.hosts.http2_hosts import Http2HostConnection, http2_script
 from tests.support.hosts.raw_tunnel_host import (
     DATA,
@@ -42,7 +42,7 @@ class Gateway:
 
     def __init__(self, local: LocalPlane, stack: contextlib.ExitStack) -> None:
         self.local = local
-        self.plane = local.plane.local
+        self.plane = local.plane.worker
         self.used = 0
         self._stack = stack
         local.plane.handlers.handle(ADMIT, self._admit)
@@ -97,7 +97,7 @@ class Gateway:
 async def gateway(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Gateway]:
     # The test process itself may be larger than the limit, which the first check would notice.
     monkeypatch.setattr("smartgw.base.os.memory.used", lambda _: 0)
-    async with local_plane(monkeypatch, limits={"memory_mib": LIMIT_MIB}) as local:
+    async with local_plane(monkeypatch, limits={"memory_mib": whole_gateway(LIMIT_MIB)}) as local:
         with contextlib.ExitStack() as stack:
             gateway = Gateway(local, stack)
             monkeypatch.setattr("smartgw.base.os.memory.used", lambda _: gateway.used)

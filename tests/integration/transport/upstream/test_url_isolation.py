@@ -138,7 +138,7 @@ async def test_slow_names_of_one_tenant_leave_lookups_for_others(
     await gateway.apply(noisy, app("quiet", [server.url.replace("127.0.0.1", "quiet.test")]))
     requests = [asyncio.create_task(gateway.get("noisy")) for _ in range(50)]
     try:
-        await until(lambda: gateway.plane.counters().requests_in_flight == len(requests))
+        await until(lambda: gateway.plane.worker.counters.requests_in_flight == len(requests))
         assert (await gateway.get("quiet")).status == 200
         assert 0 < len(stuck) <= 2
     finally:

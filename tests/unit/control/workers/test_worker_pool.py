@@ -6,7 +6,8 @@ from typing import Any, cast
 
 import pytest
 
-from smartgw.control.workers.data_plane import WorkerPool
+from smartgw.control.workers.data_plane import DataPlane
+from smartgw.control.workers.launcher import ProcessLauncher
 from smartgw.control.workers.slot import Feed
 from smartgw.proxy.worker import topics
 from smartgw.proxy.worker.channel import (
@@ -35,8 +36,10 @@ SETTINGS = {
 }
 
 
-def pool() -> WorkerPool:
-    return WorkerPool(Settings.model_validate(SETTINGS), (), ProcessConfig())
+def pool() -> DataPlane:
+    return DataPlane(
+        Settings.model_validate(SETTINGS), (), ProcessConfig(), ProcessLauncher(as_json=False)
+    )
 
 
 class FakeChannel:
@@ -56,7 +59,7 @@ class FakeChannel:
         await self.free.wait()
 
 
-def attach(worker_pool: WorkerPool) -> tuple[Feed, FakeChannel]:
+def attach(worker_pool: DataPlane) -> tuple[Feed, FakeChannel]:
     """Give the first slot a new feed, as when its worker starts."""
     channel = FakeChannel()
     feed = worker_pool.slots[0].feed = Feed(cast("Any", channel), worker_pool._state.retained)

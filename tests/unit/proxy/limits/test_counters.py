@@ -53,7 +53,7 @@ def new_charge(kind: WindowKind = APP, limit: int = 2, units: int = 1) -> Charge
 class Process:
     """One process's counters, with a Redis that replies when the test says so."""
 
-    def __init__(self, *, has_workers: bool = False) -> None:
+    def __init__(self, *, has_several_workers: bool = False) -> None:
         self.counters = Counters()
         self.outcomes: asyncio.Queue[CounterOutcome] = asyncio.Queue()
         self.on_error = Mock()
@@ -64,7 +64,7 @@ class Process:
             self.counters,
             lambda _, outcome: self.outcomes.put_nowait(outcome),
             self.on_error,
-            has_workers=has_workers,
+            has_several_workers=has_several_workers,
         )
         self.selector.use_redis(self.store)
 
@@ -95,7 +95,7 @@ def table() -> Iterator[SharedTable]:
 
 @pytest.fixture
 async def worker(table: SharedTable) -> AsyncIterator[Process]:
-    process = Process(has_workers=True)
+    process = Process(has_several_workers=True)
     process.selector.share(table, reports_callers=False)
     process.selector.set_alone(True)
     yield process

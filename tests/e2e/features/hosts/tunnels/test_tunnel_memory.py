@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.support.gateways.gateway import Cluster, Gateway, wait_until
+from tests.support.gateways.gateway import Cluster, Gateway, wait_until, whole_gateway
 from tests.support.hosts.raw_tunnel_host import (
     CONTINUATION,
     END_HEADERS,
@@ -53,7 +53,7 @@ def stack() -> Iterator[contextlib.ExitStack]:
 def test_the_tenant_that_fills_the_memory_loses_tunnels_and_is_named(
     cluster: Cluster, stack: contextlib.ExitStack
 ) -> None:
-    gateway = cluster.gateway({"limits": {"memory_mib": LIMIT_MIB}})
+    gateway = cluster.gateway({"limits": {"memory_mib": whole_gateway(LIMIT_MIB)}})
     stack.callback(gateway.stop)
     neighbor = stack.enter_context(tunneled_host(cluster, gateway))
     tenant = Tenant(cluster, gateway, stack)
@@ -79,7 +79,7 @@ def test_a_tenant_cannot_fill_the_memory_with_tunnels_that_each_look_ordinary(
     gateway = cluster.gateway()
     stack.callback(gateway.stop)
     idle_mib = gateway.rss() >> 20
-    gateway.edit_config({"limits": {"memory_mib": idle_mib * 7 // 4}})
+    gateway.edit_config({"limits": {"memory_mib": whole_gateway(idle_mib * 7 // 4)}})
     gateway.signal(signal.SIGHUP)
     neighbor = stack.enter_context(tunneled_host(cluster, gateway))
     tenant = Tenant(cluster, gateway, stack)

@@ -334,7 +334,7 @@ def test_closed_tunnel_is_freed_immediately(cluster: Cluster) -> None:
         with tunneled_host(cluster, gateway) as host:
             assert gateway.request(host.hostname).status == 200
         wait_until(lambda: metric(gateway, "smartgw_tunnels") == 0)
-        os.kill(gateway.pid, signal.SIGRTMIN)
+        os.kill(gateway.worker_pid, signal.SIGRTMIN)
         wait_until(lambda: "and no more" in gateway.log())
         assert "TunnelHttp2Client" not in gateway.log()
     finally:

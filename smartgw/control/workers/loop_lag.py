@@ -1,4 +1,4 @@
-"""Records how late the event loop runs."""
+"""Records how late the workers' event loops run."""
 
 from collections import deque
 from typing import Final, NamedTuple

@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smartgw.features.hosts.registry.loop_lag import RECENT_SECONDS, Lag
+from smartgw.control.workers.loop_lag import RECENT_SECONDS, Lag
 
 
 def test_maximum_and_recent_lag() -> None:
