@@ -1,8 +1,7 @@
 """The gateway's DNS server: its zones, sockets and API answers.
 
 The server answers queries only after all zones are loaded and the addresses of their GATEWAYS
-records are known, so that it never denies an existing name. With several workers, it runs in the
-control process.
+records are known, so that it never denies an existing name. It runs in the control process.
 """
 
 import asyncio

@@ -45,7 +45,7 @@ type AuthCallback = Callable[[Exchange, CallerRefusal | None], None]
 
 
 class IssuerSource(Protocol):
-    """Provides issuer signing keys. With several workers, the control process does this."""
+    """Provides issuer signing keys. The control process does this."""
 
     async def issuer_keys(self, issuer: str, kid: str | None) -> tuple[bytes | None, bool]:
         """Return an issuer's JWK set (None if unavailable) and whether it is up to date.

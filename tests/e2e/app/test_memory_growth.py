@@ -42,7 +42,7 @@ MAX_EVENTS = 5_000
 MAX_GROWTH = 32 * MIB
 """The budget of a process for everything that outsiders can fill."""
 CACHE_TOLERANCE = MIB // 2
-RARELY_COLLECTING = ("gateway", "tunneled host")
+RARELY_COLLECTING = ("gateway", "worker", "tunneled host")
 """The processes that tune their garbage collector for traffic."""
 
 HTTP, HTTPS, PEERS = "listen.http", "listen.https", "listen.peers"

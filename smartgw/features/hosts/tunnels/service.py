@@ -1,6 +1,6 @@
 """Keeps the routing table and the workers up to date with the tunneled hosts.
 
-With several workers, the service runs in the control process.
+The service runs in the control process.
 """
 
 import asyncio
