@@ -52,7 +52,7 @@ def shutdown_cluster() -> Iterator[Cluster]:
         cluster.stop()
 
 
-@pytest.fixture(params=[1, 2], ids=["one process", "two workers"])
+@pytest.fixture(params=[1, 2], ids=["one worker", "two workers"])
 def workers(request: pytest.FixtureRequest) -> int:
     return int(request.param)
 

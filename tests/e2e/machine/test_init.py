@@ -250,4 +250,4 @@ def test_workers_follow_a_resized_machine(tmp_path: Path) -> None:
         set_cores(1)
         machine.start()
         wait_until(lambda: machine.run("apps", "list")[0] == 0)
-        assert not machine.api.get("/api/v3/status").get("workers")
+        assert len(machine.api.get("/api/v3/status")["workers"]) == 1

@@ -70,6 +70,7 @@ class Pair:
         def visit(app, line="GET /", **options):
             return self.cut.request(line, host=f"{app}.{BASE_DOMAIN}", **options)
 
+        await self.cut.core.data_plane.wait_applied()
         responses = {
             "key at callers": await visit("keyed", token=self.key),
             "key at require_caller": await visit("routed", token=self.key),

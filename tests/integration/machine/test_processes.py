@@ -155,7 +155,7 @@ async def test_a_handover_stops_the_oldest_predecessor_if_there_are_too_many(
 
 @pytest.mark.parametrize(
     ("workers", "memory_mib", "expected"),
-    [(1, 256, 1), (1, 512, 1), (1, 950, 4), (3, 1792, 2), (8, 65536, 4)],
+    [(1, 256, 1), (1, 512, 1), (1, 950, 1), (1, 1_500, 4), (3, 1792, 2), (8, 65536, 4)],
 )
 def test_a_small_machine_keeps_fewer_predecessors(
     workers: int, memory_mib: int, expected: int

@@ -182,6 +182,7 @@ class Rig:
             register_apps(traffic, state, diff)
             traffic.apply([host], ())
             await traffic.serve()
+            await traffic.wait_applied()
 
     async def stop(self) -> None:
         for traffic in self.paths:
@@ -204,9 +205,7 @@ class Host(asyncio.Protocol):
 
 
 @pytest.fixture
-async def rig(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Rig]:
-    # Otherwise the data plane would retune this process's garbage collector.
-    monkeypatch.setattr("smartgw.base.os.memory.tune_for_traffic", lambda: None)
+async def rig(tmp_path: Path) -> AsyncIterator[Rig]:
     test_rig = Rig(tmp_path)
     server = await asyncio.get_running_loop().create_server(Host, "127.0.0.1", 0)
     await test_rig.start(server.sockets[0].getsockname()[1])

@@ -111,6 +111,8 @@ async def test_only_reads_leave_an_owner_that_cannot_serve_them(
     elif owner_is == "unreachable":
         await far.plane.run_drain_step(DrainStep.STOP)
         await far.plane.run_drain_step(DrainStep.RELEASE)
+        await far.plane.wait_applied()
+        far.listener.close()
     assert (await near.send("POST")).source == write
     assert not host.requests
     answer = await near.send("GET")
@@ -174,6 +176,8 @@ async def test_only_an_unreachable_peer_opens_its_circuit(
     if not is_reachable:
         await far.plane.run_drain_step(DrainStep.STOP)
         await far.plane.run_drain_step(DrainStep.RELEASE)
+        await far.plane.wait_applied()
+        far.listener.close()
     for _ in range(6):
         await near.send("POST")
     assert bool(near.counters.peer_circuit_opens) != is_reachable
@@ -185,6 +189,7 @@ async def test_a_write_follows_the_directory_that_a_guard_knows(pair: list[Wired
     await far.add_host()
     host.guard.update(FetchedList(near.context.view.clusters, 0.0))
     near.list_clusters(near)
+    await near.plane.wait_applied()
     near.plane.handlers.subscribe(topics.CLUSTERS_STALE, lambda _: near.list_clusters(*pair))
     assert (await near.send("POST")).source == FAR
     assert not host.requests
@@ -195,6 +200,7 @@ async def test_a_cluster_that_is_no_longer_listed_cannot_forward(pair: list[Wire
     host = await far.add_host()
     assert (await near.send("POST")).source == FAR
     far.list_clusters(far)
+    await far.plane.wait_applied()
     assert (await near.send("POST")).status >= 500
     assert len(host.requests) == 1
 

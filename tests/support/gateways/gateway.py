@@ -463,9 +463,9 @@ class Gateway(Server):
     def wait_for_routing_table(self, changes: int = 1) -> None:
         """Wait until the routing table reflects the given number of host changes."""
         time.sleep(TABLE_UPDATE_DELAY)
-        # Each request forces an event loop iteration, and each iteration applies a few changes.
+        # A scrape waits for a turn of each worker's event loop, which applies a few changes.
         for _ in range(2 + changes // 2):
-            self.internal("/healthz")
+            self.internal("/metrics")
 
     def rss(self) -> int:
         """Return the resident set size of the workers, which hold the connections, in bytes."""

@@ -109,6 +109,7 @@ class WiredGateway:
         self._stack = stack
         self.cluster = cluster
         listener = stack.enter_context(socket.create_server(("127.0.0.1", free_port())))
+        self.listener = listener
         self.url = f"http://127.0.0.1:{listener.getsockname()[1]}"
         identity = {"seed_file": str(seed_file(folder / cluster, f"cluster {cluster}"))}
         settings = settings_model().model_validate(

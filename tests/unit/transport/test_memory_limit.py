@@ -48,18 +48,18 @@ def limit_on(monkeypatch: pytest.MonkeyPatch) -> LimitOn:
 @pytest.mark.parametrize(
     ("machine", "options", "total", "per_process", "source"),
     [
-        (512, {}, 352, 352, MemorySource.MACHINE),
+        (512, {}, 352, 176, MemorySource.MACHINE),
         (512, {"workers": 2}, 352, 160, MemorySource.MACHINE),
         (512, {"workers": 16}, 352, 160, MemorySource.MACHINE),
-        (256, {}, 192, 192, MemorySource.MACHINE),
+        (256, {}, 192, 160, MemorySource.MACHINE),
         (8_192, {"workers": 3}, 7_072, 1_768, MemorySource.MACHINE),
-        (512, {"container": 2_048}, 352, 352, MemorySource.MACHINE),
-        (8_192, {"container": 512}, 512, 512, MemorySource.CONTAINER),
-        (8_192, {"container": 512, "supervised": True}, 352, 352, MemorySource.CONTAINER),
+        (512, {"container": 2_048}, 352, 176, MemorySource.MACHINE),
+        (8_192, {"container": 512}, 512, 256, MemorySource.CONTAINER),
+        (8_192, {"container": 512, "supervised": True}, 352, 176, MemorySource.CONTAINER),
         (8_192, {"container": 160, "supervised": True}, 160, 160, MemorySource.CONTAINER),
-        (8_192, {"address_space": 300}, 300, 300, MemorySource.ADDRESS_SPACE),
+        (8_192, {"address_space": 300}, 600, 300, MemorySource.ADDRESS_SPACE),
         (8_192, {"address_space": 300, "workers": 2}, 900, 300, MemorySource.ADDRESS_SPACE),
-        (512, {"address_space": 4_096}, 352, 352, MemorySource.MACHINE),
+        (512, {"address_space": 4_096}, 352, 176, MemorySource.MACHINE),
         (512, {"setting": 130, "supervised": True}, 130, 130, MemorySource.SETTING),
         (512, {"setting": 900, "workers": 2}, 900, 300, MemorySource.SETTING),
     ],
@@ -79,8 +79,8 @@ def test_the_limit_and_its_source(
 def test_many_cores_do_not_leave_the_default_workers_short(limit_on: LimitOn, machine: int) -> None:
     workers = default_workers(64, machine * MIB)
     limit = limit_on(machine, workers=workers)
-    assert limit.per_process >= 352 * MIB
-    assert workers * limit.per_process <= limit.total
+    assert limit.per_process >= (352 if workers > 1 else 176) * MIB
+    assert (workers + 1) * limit.per_process <= limit.total
 
 
 @pytest.mark.parametrize("workers", [1, 2])

@@ -176,7 +176,7 @@ def test_unauthenticated_flood_is_stopped_in_the_data_path(
     assert len(answer.header_values("X-RateLimit-Limit")) == 1
 
 
-@pytest.mark.parametrize("gateway_index", [0, 1], ids=["one process", "workers"])
+@pytest.mark.parametrize("gateway_index", [0, 1], ids=["one worker", "two workers"])
 def test_a_page_can_read_the_429_of_public_and_session_operations(
     gateways: list[Gateway], gateway_index: int
 ) -> None:
@@ -258,7 +258,7 @@ def test_batches_are_charged_atomically_across_gateways(gateways: list[Gateway])
     assert session.remaining() == (482, 4, 9_884)
 
 
-@pytest.mark.parametrize("gateway_index", [0, 1], ids=["one process", "workers"])
+@pytest.mark.parametrize("gateway_index", [0, 1], ids=["one worker", "two workers"])
 def test_each_query_costs_its_address_one_unit(gateways: list[Gateway], gateway_index: int) -> None:
     """The data path and the API charge a query once and send one set of limit headers."""
     session = Session([gateways[gateway_index]], 20 + gateway_index)
