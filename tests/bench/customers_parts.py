@@ -38,7 +38,7 @@ from tests.bench.customers_report import (
     Readings,
     Timed,
 )
-from tests.bench.customers_stage import Platform, process_cpu, wait_for
+from tests.bench.customers_stage import Platform, gateway_cpu, wait_for
 from tests.support.samples.customers import Customer, customers_state
 
 CUSTOMER = Customer(7)
@@ -60,10 +60,10 @@ _fresh = count(20)
 
 def _cost(platform: Platform, pid: int, action: Callable[[], object]) -> Cost:
     platform.stalls.take()
-    before = process_cpu(pid)
+    before = gateway_cpu(pid)
     action()
     time.sleep(_ACCOUNTING_SECONDS)
-    used = process_cpu(pid) - before
+    used = gateway_cpu(pid) - before
     return Cost(cpu=1_000 * used, stall=1_000 * platform.stalls.take())
 
 
@@ -80,7 +80,7 @@ def _until_served(platform: Platform) -> tuple[float, float]:
     """Return the CPU seconds of a starting gateway, and the seconds, until it serves."""
     began = time.monotonic()
     wait_for("the first response", platform.serves_customers)
-    return process_cpu(platform.gateway_pid()), time.monotonic() - began
+    return gateway_cpu(platform.gateway_pid()), time.monotonic() - began
 
 
 def wait_until_started(platform: Platform) -> None:
@@ -131,7 +131,7 @@ def restart(platform: Platform) -> Readings:
     stall = _metered(platform, finish).stall
     return {
         **readings,
-        "Restart: CPU time until it is idle": Reading(process_cpu(platform.gateway_pid()), "s"),
+        "Restart: CPU time until it is idle": Reading(gateway_cpu(platform.gateway_pid()), "s"),
         "Restart: longest stall once it serves": Reading(stall, "ms"),
         **memory(platform, first_peak),
     }
@@ -372,9 +372,9 @@ class _Caller:
     def _wait_for_consequences(self) -> None:
         """A write is applied and saved after its response."""
         for _ in range(2_000):
-            before = process_cpu(self._pid)
+            before = gateway_cpu(self._pid)
             time.sleep(0.015)
-            if process_cpu(self._pid) - before < 0.002:
+            if gateway_cpu(self._pid) - before < 0.002:
                 return
 
     def _open(self, paths: str) -> None:
@@ -392,11 +392,11 @@ def calls(platform: Platform) -> Costs:
     with platform.stalls.running(platform.worker_pid()):
         for role, token in tokens.items():
             caller = _Caller(platform, role, token)
-            before = process_cpu(pid)
+            before = gateway_cpu(pid)
             for _ in range(_ROUNDS):
                 caller.run_round()
                 platform.settle()  # deferred work counts in the total, and not in the next round
-            total = 1_000 * (process_cpu(pid) - before) / _ROUNDS
+            total = 1_000 * (gateway_cpu(pid) - before) / _ROUNDS
             costs.update(caller.costs())
             costs[Timed("round", role, "a whole round")] = Cost(total, 0.0)
         platform.call("PUT", "plugins", {"plugins": []})

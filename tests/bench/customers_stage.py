@@ -151,11 +151,16 @@ def wait_for(description: str, condition: Callable[[], object], interval: float 
 
 
 def process_cpu(pid: int) -> float:
-    """Return the CPU seconds of a process and its children, including threads that have ended."""
+    """Return the CPU seconds of a process, including its threads that have ended."""
+    return time.clock_gettime((~pid << 3) | 2)  # what clock_getcpuclockid(3) returns
+
+
+def gateway_cpu(pid: int) -> float:
+    """Return the CPU seconds of a gateway's control process and its workers."""
     total = 0.0
     for each in proc.tree(pid):
-        with contextlib.suppress(OSError):
-            total += time.clock_gettime((~each << 3) | 2)  # what clock_getcpuclockid(3) returns
+        with contextlib.suppress(OSError):  # it has exited
+            total += process_cpu(each)
     return total
 
 
@@ -377,9 +382,9 @@ class Platform:
         """
         pid, deadline = self.gateway_pid(), time.monotonic() + 60 + self.size / 100
         while time.monotonic() < deadline:
-            before = process_cpu(pid)
+            before = gateway_cpu(pid)
             time.sleep(1)
-            if process_cpu(pid) - before < (_PROBING_CORES if is_probing else _QUIET_CORES):
+            if gateway_cpu(pid) - before < (_PROBING_CORES if is_probing else _QUIET_CORES):
                 return
         sys.exit(f"bench: the gateway with {self.size:,} customers stays busy")
 

@@ -89,7 +89,7 @@ def _measure_all(features: Sequence[Feature], round_count: int) -> list[Result]:
     with own_network(), on_core(cores.load), contextlib.ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="features-")))
         stage = Stage(folder, cores, stack)
-        with stage.platform.stalls.running(stage.platform.gateway_pid()):
+        with stage.platform.stalls.running(stage.platform.worker_pid()):
             for feature in features:
                 try:
                     result = measure(stage, feature, round_count)

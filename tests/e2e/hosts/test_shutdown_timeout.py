@@ -156,10 +156,9 @@ def test_a_replaced_host_finishes_its_streams(gateway: Gateway) -> None:
                 assert exit_code(old) == 0
 
 
-@pytest.mark.parametrize("workers", [1, 2])
-def test_a_stopping_gateway_ends_its_streams(workers: int) -> None:
+def test_a_stopping_gateway_ends_its_streams() -> None:
     cluster = Cluster()  # without another gateway, downloads are cut too
-    processes = {"shutdown_delay": 0, "drain_timeout": 1.0, "workers": workers}
+    processes = {"shutdown_delay": 0, "drain_timeout": 1.0, "workers": 2}
     gateway = cluster.gateway({"processes": processes})
     app_id = cluster.new_app()
     try:

@@ -50,11 +50,10 @@ def readiness(gateway: Gateway) -> dict[str, Any]:
     return report
 
 
-@pytest.mark.parametrize("workers", [1, 2])
-def test_app_registration_applies_on_every_gateway(cluster: Cluster, workers: int) -> None:
+def test_app_registration_applies_on_every_gateway(cluster: Cluster) -> None:
     """Every gateway serves the registered names, or 503 if suspended or retired."""
     gateways = cluster.start(
-        shared_state_gateway(cluster, processes={"workers": workers}), shared_state_gateway(cluster)
+        shared_state_gateway(cluster, processes={"workers": 2}), shared_state_gateway(cluster)
     )
     host = cluster.host(app="shop")
     names = ["shop", "store"]

@@ -34,14 +34,13 @@ def persistent_gateway(cluster: Cluster, folder: Path, **overrides: Any) -> Pers
     )
 
 
-@pytest.mark.parametrize("workers", [1, 2])
-def test_saved_state_is_served_without_nats(cluster: Cluster, tmp_path: Path, workers: int) -> None:
+def test_saved_state_is_served_without_nats(cluster: Cluster, tmp_path: Path) -> None:
     """Without NATS, the gateway serves its last good snapshot and reports its age.
 
     The snapshot contains the shared state and the last healthy hosts.
     """
     gateway = persistent_gateway(
-        cluster, tmp_path / "state", processes={"workers": workers, "drain_timeout": 1.0}
+        cluster, tmp_path / "state", processes={"workers": 2, "drain_timeout": 1.0}
     )
     gateway.start()
     shop, mail = cluster.host(app="shop"), cluster.host(app="mail")

@@ -463,8 +463,8 @@ class Gateway(Server):
     def wait_for_routing_table(self, changes: int = 1) -> None:
         """Wait until the routing table reflects the given number of host changes."""
         time.sleep(TABLE_UPDATE_DELAY)
-        # A scrape waits for a turn of each worker's event loop, which applies a few changes.
-        for _ in range(2 + changes // 2):
+        # A scrape takes several turns of each worker's event loop, and each applies a few changes.
+        for _ in range(2 + changes // 8):
             self.internal("/metrics")
 
     def rss(self) -> int:

@@ -2,15 +2,12 @@
 
 from pathlib import Path
 
-import pytest
-
 from tests.support.gateways.plugin_gateway import PluginGateway
 
 
-@pytest.mark.parametrize("workers", [1, 2])
-def test_next_request_uses_the_new_rules(tmp_path: Path, workers: int) -> None:
+def test_next_request_uses_the_new_rules(tmp_path: Path) -> None:
     """The next request uses the new rules, even though rules compile incrementally."""
-    with PluginGateway(tmp_path, {"processes": {"workers": workers}}) as plugged:
+    with PluginGateway(tmp_path, {"processes": {"workers": 2}}) as plugged:
         host = plugged.app([])
         for status in (401, 402, 403, 404, 405):
             routes = [

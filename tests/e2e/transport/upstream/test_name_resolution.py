@@ -86,7 +86,7 @@ def name_server(resolv_conf: Path) -> Iterator[Dns]:
 @pytest.fixture(
     scope="module",
     params=[1, 2],
-    ids=["one process", "workers"],
+    ids=["one worker", "two workers"],
 )
 def gateway(
     request: pytest.FixtureRequest,

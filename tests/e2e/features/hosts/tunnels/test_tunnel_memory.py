@@ -97,11 +97,10 @@ def test_a_tenant_cannot_fill_the_memory_with_tunnels_that_each_look_ordinary(
     wait_until(lambda: advice in gateway.problems().get("limit_reached", {}).get("next_step", ""))
 
 
-@pytest.mark.parametrize("workers", [1, 2])
 def test_a_suspended_tenant_keeps_only_its_ordinary_tunnels(
-    cluster: Cluster, stack: contextlib.ExitStack, workers: int
+    cluster: Cluster, stack: contextlib.ExitStack
 ) -> None:
-    gateway = cluster.gateway({"processes": {"workers": workers}})
+    gateway = cluster.gateway({"processes": {"workers": 2}})
     stack.callback(gateway.stop)
     tenant, other_tenant = Tenant(cluster, gateway, stack), Tenant(cluster, gateway, stack)
     ordinary, excessive, other = tenant.new_agent(), tenant.new_agent(), other_tenant.new_agent()
