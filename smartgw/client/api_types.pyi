@@ -20,7 +20,7 @@ class AccessView(TypedDict):
     message: str
 
 class Alive(TypedDict):
-    status: Literal["alive", "memory_full"]
+    status: Literal["alive"]
 
 class AnswerChange(TypedDict):
     name: str

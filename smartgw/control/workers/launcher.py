@@ -108,6 +108,8 @@ class ProcessLauncher:
             child = await asyncio.get_running_loop().run_in_executor(self._spawner, self._spawn)
         try:
             send_descriptors(child.channel, descriptors)
+        except ConnectionError:
+            pass  # it has exited already, which the closed channel tells the caller
         except OSError:
             child.channel.close()
             child.kill()

@@ -109,6 +109,7 @@ async def test_a_gateway_without_nats_learns_of_a_move_from_a_peer(tmp_path: Pat
         stale.context.store.sync_with_quorum.side_effect = StateUnavailable("no quorum")
 
         await stale.moves.start()
+        await stale.plane.wait_applied()
         assert published[-1].is_incomplete
         assert not stale.moves.is_ready_for_handover()
         stale.moves.started()

@@ -1,6 +1,7 @@
-"""Tests the worker pool and its slots without real processes."""
+"""Tests the worker pool and its slots without real workers."""
 
 import asyncio
+import os
 import socket
 from typing import Any, cast
 
@@ -24,7 +25,7 @@ from smartgw.proxy.worker.drain import DrainStep
 from smartgw.proxy.worker.topics import KeyedTopic, Rpc, Stage, Topic
 from smartgw.settings.gateway import Settings
 from smartgw_hosts.tasks import JobErrors
-from tests.support.processes.servers import WAIT_TIMEOUT
+from tests.support.processes.servers import WAIT_TIMEOUT, alive
 
 SETTINGS = {
     "cluster": "c1",
@@ -176,41 +177,22 @@ async def test_a_dead_worker_has_no_tunnels() -> None:
     assert left == ["p1", "p1"]
 
 
-class FakeProcess:
-    """A process that lives until it is killed."""
-
-    pid = 4242
-
-    def __init__(self) -> None:
-        self.returncode: int | None = None
-        self.ended = asyncio.Event()
-
-    def kill(self) -> None:
-        self.returncode = -9
-        self.ended.set()
-
-    async def wait(self) -> int:
-        await self.ended.wait()
-        assert self.returncode is not None
-        return self.returncode
-
-
 async def test_internal_error_leaks_no_process(monkeypatch: pytest.MonkeyPatch) -> None:
     """Any failure during worker startup closes the process and the channel."""
-    worker_pool: list[FakeProcess] = []
     pairs: list[tuple[socket.socket, socket.socket]] = []
-    real = socket.socketpair
+    pids: list[int] = []
+    real, real_spawn = socket.socketpair, os.posix_spawn
 
     def pair() -> tuple[socket.socket, socket.socket]:
         pairs.append(real())
         return pairs[-1]
 
-    async def no_process(*_: object, **__: object) -> FakeProcess:
+    def no_process(*_: object, **__: object) -> int:
         raise OSError(11, "no process")
 
-    async def spawn(*_: object, **__: object) -> FakeProcess:
-        worker_pool.append(FakeProcess())
-        return worker_pool[-1]
+    def spawn(*_: object, file_actions: object) -> int:
+        pids.append(real_spawn("/bin/sleep", ["sleep", "60"], {}, file_actions=file_actions))
+        return pids[-1]
 
     async def no_channel(*_: object, **__: object) -> None:
         raise ValueError("a fault of ours")
@@ -218,15 +200,15 @@ async def test_internal_error_leaks_no_process(monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setattr(socket, "socketpair", pair)
     slot = pool().slots[0]
     with monkeypatch.context() as patch:
-        patch.setattr(asyncio, "create_subprocess_exec", no_process)
+        patch.setattr(os, "posix_spawn", no_process)
         with pytest.raises(OSError, match="no process"):
             await asyncio.wait_for(slot._run_process(), WAIT_TIMEOUT)
-    monkeypatch.setattr(asyncio, "create_subprocess_exec", spawn)
+    monkeypatch.setattr(os, "posix_spawn", spawn)
     with monkeypatch.context() as patch:
         patch.setattr(asyncio.get_running_loop(), "create_unix_connection", no_channel)
         with pytest.raises(ValueError, match="a fault of ours"):
             await asyncio.wait_for(slot._run_process(), WAIT_TIMEOUT)
-    assert [first.returncode for first in worker_pool] == [-9]
+    assert list(map(alive, pids)) == [False]
 
     async def fail(*_: object) -> None:
         await asyncio.sleep(0)
@@ -235,7 +217,7 @@ async def test_internal_error_leaks_no_process(monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setattr(Feed, "run", fail)
     with pytest.raises(KeyError):
         await asyncio.wait_for(slot._run_process(), WAIT_TIMEOUT)
-    assert [first.returncode for first in worker_pool] == [-9, -9]
+    assert list(map(alive, pids)) == [False, False]
     await run_loop_iterations()
     assert [end.fileno() for ends in pairs for end in ends] == [-1] * 6
 
