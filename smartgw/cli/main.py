@@ -251,6 +251,9 @@ SUBCOMMANDS: dict[str, Subcommand] = {
     "host docker": Subcommand(
         "smartgw.cli.host.main:DOCKER", "Serve this machine's labeled containers"
     ),
+    "host directory": Subcommand(
+        "smartgw.cli.host.main:DIRECTORY", "Serve an app for each file in a directory"
+    ),
     "host kubernetes": Subcommand(
         "smartgw.cli.host.main:KUBERNETES", "Serve this node's pods of labeled Services"
     ),

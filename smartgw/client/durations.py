@@ -1,16 +1,14 @@
 """Parses the durations and expiration times of all commands."""
 
 import math
-import re
 import time
 from datetime import UTC, datetime
 from functools import partial
 from typing import Any, Final, NamedTuple
 
 from smartgw.client.parser import Argument, argument, argument_type
+from smartgw_hosts.spelling import DURATION, duration_seconds
 
-_DURATION: Final = re.compile(r"([0-9]{1,10})([smhd]?)")
-_UNIT_SECONDS: Final = {"": 1, "s": 1, "m": 60, "h": 3_600, "d": 86_400}
 _LONGEST: Final = "36500d"
 
 
@@ -27,24 +25,17 @@ def parse_duration(text: str, low: str = "1s", high: str = _LONGEST) -> int:
     Raises:
         ValueError: The text is not a duration from `low` to `high`.
     """
-    seconds = _seconds(text)
-    if not _seconds(low) <= seconds <= _seconds(high):
+    seconds = duration_seconds(text)
+    if not duration_seconds(low) <= seconds <= duration_seconds(high):
         raise ValueError(f"{text!r} is not a duration from {low} to {high}")
     return seconds
-
-
-def _seconds(text: str) -> int:
-    match = _DURATION.fullmatch(text)
-    if match is None:
-        raise ValueError(f"{text[:80]!r} is not a duration such as 90s, 15m, 12h or 30d")
-    return int(match[1]) * _UNIT_SECONDS[match[2]]
 
 
 def parse_expiry(text: str, high: str = _LONGEST) -> Expiry:
     """Parse a duration, or a future time at most `high` away. Raises ValueError."""
     now = time.time()
     # A number without a unit could also be meant as days, a year or a Unix time.
-    if _DURATION.fullmatch(text) and not text.isdigit():
+    if DURATION.fullmatch(text) and not text.isdigit():
         seconds = parse_duration(text, high=high)
         return Expiry(seconds, datetime.fromtimestamp(math.ceil(now) + seconds, UTC).isoformat())
     try:
@@ -53,7 +44,7 @@ def parse_expiry(text: str, high: str = _LONGEST) -> Expiry:
         raise ValueError(
             f"{text[:80]!r} is not a duration such as 30d or a time such as 2027-01-31T12:00:00Z"
         ) from None
-    if not 0 < remaining.total_seconds() <= _seconds(high):
+    if not 0 < remaining.total_seconds() <= duration_seconds(high):
         raise ValueError(f"{text!r} must be in the future, and at most {high} away")
     return Expiry(math.ceil(remaining.total_seconds()), text)
 

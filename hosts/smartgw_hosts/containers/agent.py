@@ -3,7 +3,7 @@
 import asyncio
 import logging
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Set
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -12,8 +12,9 @@ from typing import Final, Unpack
 
 from smartgw_hosts.containers.model import Container, Inventory, LabelProblem, Source
 from smartgw_hosts.containers.pool import ContainerPool
+from smartgw_hosts.containers.sleep import Sleeper
 from smartgw_hosts.http.writer import FlushQueue
-from smartgw_hosts.protocol.messages import APP_UNHEALTHY, Description
+from smartgw_hosts.protocol.messages import APP_UNHEALTHY, APP_UNREACHABLE, Description
 from smartgw_hosts.sidecar.upstream import AppPool
 from smartgw_hosts.tasks import Tasks, first_of, wait_at_most
 from smartgw_hosts.tunnel.agent import TunnelClient, TunnelOptions
@@ -57,6 +58,7 @@ _ROUTING_FIELDS: Final = (
     "path",
     "strip_path",
     "created",
+    "times",
 )
 """The fields of a container that do not affect its connections. Any other change reconnects."""
 
@@ -74,27 +76,40 @@ class _Backend:
     def __init__(
         self, container: Container, flush_queue: FlushQueue, windows: WindowBudget, tasks: Tasks
     ) -> None:
-        self.relabel(container)
         self.connections = ContainerPool(container)
+        self.relabel(container)
         self.pool: AppPool | Http2AppPool = self.connections
         if container.http2:
             self.pool = Http2AppPool(self.connections, flush_queue, windows)
             if container.host_header is not None:
                 self.pool.pseudo_headers[b":authority"] = container.host_header.encode()
-        self.watch = tasks.supervise(self.connections.watch, name="container checks")
+        self.watch: asyncio.Task[None] | None = None
+        if container.asleep:
+            self.connections.first_result.set()
+        else:
+            self.watch = tasks.supervise(self.connections.watch, name="container checks")
 
     def relabel(self, container: Container) -> None:
         self.container = container
         self.app = container.app
+        if container.times.sleep_after and not container.engine_id:
+            self.connections.sleeps = True
 
     def can_serve(self, container: Container) -> bool:
         """Return whether the connections and the health state also apply to the new labels."""
+        if container is self.container:
+            return True
         relabeled = {name: getattr(container, name) for name in _ROUTING_FIELDS}
         return replace(self.container, **relabeled) == container
 
-    def entry(self, name: str, default_region: str) -> ContainerEntry:
+    def entry(self, name: str, default_region: str, *, is_withdrawn: bool) -> ContainerEntry:
         container = self.container
         reason = "" if self.connections.up else self.connections.reason
+        if is_withdrawn:
+            reason = APP_UNREACHABLE
+        elif container.starting:
+            reason = APP_UNHEALTHY
+        may_sleep = is_withdrawn or container.asleep or self.connections.sleeps
         return ContainerEntry(
             name=name,
             app=container.app,
@@ -109,7 +124,9 @@ class _Backend:
             path=container.path,
             strip_path=container.strip_path,
             created=container.created,
-            unready_reason=APP_UNHEALTHY if container.starting else reason,
+            times=container.times,
+            unready_reason=reason,
+            asleep=may_sleep and reason == APP_UNREACHABLE,
         )
 
     def close(self) -> None:
@@ -126,6 +143,7 @@ class ContainerAgent(TunnelClient):
     Args:
         region: the region of containers that have none of their own.
         on_url: called with an app id and its URL when a gateway has accepted a new app.
+        sleeper: stops and starts the containers that ask for it, if the operator allows that.
         options: see `TunnelOptions`.
 
     Raises:
@@ -138,6 +156,7 @@ class ContainerAgent(TunnelClient):
         *,
         region: str = "",
         on_url: Callable[[str, str], None] | None = None,
+        sleeper: Sleeper | None = None,
         **options: Unpack[TunnelOptions],
     ) -> None:
         key = options["identity"].public_key
@@ -160,10 +179,16 @@ class ContainerAgent(TunnelClient):
         self._encoded_inventory = b""
         self._source_problems: tuple[LabelProblem, ...] = ()
         self._conflicts: tuple[LabelProblem, ...] = ()
+        self._sleep_problems: tuple[LabelProblem, ...] = ()
         self._down: tuple[LabelProblem, ...] = ()
         self._rejected: tuple[LabelProblem, ...] = ()
         self._told_source: tuple[LabelProblem, ...] = ()
         self._logged: frozenset[LabelProblem] = frozenset()
+        self._idle: Set[str] = frozenset()
+        self._sleeper = sleeper
+        if sleeper is not None:
+            sleeper.on_change = self._changed.set
+            sleeper.is_busy = self._is_busy
 
     async def wait(self) -> None:
         """Block until a newer process takes over or the source fails, then raise the reason."""
@@ -193,6 +218,8 @@ class ContainerAgent(TunnelClient):
 
     async def _close(self) -> None:
         await self._checks.stop()
+        if self._sleeper is not None:
+            await self._sleeper.close()
         for backend in (*self._backends.values(), *self._retired):
             backend.close()
 
@@ -202,7 +229,8 @@ class ContainerAgent(TunnelClient):
         """Replace the set of containers. Requests for a removed container are refused at once."""
         wanted: dict[bytes, Container] = {}
         conflicts = []
-        for container in inventory.containers:
+        listed = inventory.containers
+        for container in listed if self._sleeper is None else self._sleeper.select(listed):
             # A gateway that has not yet seen a new policy must not find the container by its name.
             suffix = container.policy and f"--{container.policy}"
             name = container_name(container.name + suffix).encode()
@@ -236,12 +264,14 @@ class ContainerAgent(TunnelClient):
         self._source_problems = tuple(inventory.problems)
         self._conflicts = tuple(conflicts)
         if not self._listed.is_set() and not wanted:
-            _log.info("nothing to serve yet: waiting for the label smartgw.app")
+            _log.info("nothing to serve yet: waiting for a labeled container or an app's file")
         self._listed.set()
         self._changed.set()
+        self._follow_demand()
 
     def _new_backend(self, container: Container, previous: _Backend | None) -> _Backend:
-        _log.info("added %s to app %s", _describe(container), container.app)
+        if not container.asleep:
+            _log.info("added %s to app %s", _describe(container), container.app)
         backend = _Backend(container, self._flush_queue, self.windows, self._checks)
 
         def on_change(_ready: bool) -> None:
@@ -256,8 +286,9 @@ class ContainerAgent(TunnelClient):
         return backend
 
     def _retire(self, backend: _Backend) -> None:
-        _log.info("removed %s from app %s", _describe(backend.container), backend.app)
-        backend.watch.cancel()
+        if backend.watch is not None:
+            _log.info("removed %s from app %s", _describe(backend.container), backend.app)
+            backend.watch.cancel()
         self._retired.append(backend)
         pool = backend.connections
         uploads = self.uploads.collecting_for(pool)
@@ -274,14 +305,42 @@ class ContainerAgent(TunnelClient):
         """Return a working container that gateways would give the same requests."""
         for backend in self._backends.values():
             container = backend.container
-            is_ready = backend.connections.up and not container.starting and not container.http2
-            if is_ready and _ROLE(container) == _ROLE(removed):
+            is_ready = backend.connections.up and self._takes_requests(container)
+            if is_ready and not container.http2 and _ROLE(container) == _ROLE(removed):
                 return backend.connections
         return None
 
     def _has_address(self, removed: Container) -> bool:
         """Return whether a current container has the address of a removed one."""
         return any(other.container.address == removed.address for other in self._backends.values())
+
+    def _takes_requests(self, container: Container) -> bool:
+        is_stopping = self._sleeper is not None and container.engine_id in self._sleeper.stopping
+        return not (container.starting or container.asleep or is_stopping)
+
+    # ---- sleeping ----
+
+    def _follow_demand(self) -> None:
+        """Act on the apps that the waiting polls list as idle or wanted."""
+        polls = [tunnel.poll for tunnel in self._open if tunnel.poll]
+        if not polls:
+            return
+        idle = frozenset[str]().union(*(poll.idle for poll in polls))
+        wanted = frozenset[str]().union(*(poll.wanted for poll in polls))
+        newly_idle = idle - self._idle
+        self._idle = idle
+        for backend in self._backends.values() if wanted or newly_idle else ():
+            if backend.app in wanted:
+                backend.connections.expect_start()
+            elif backend.app in newly_idle and not backend.container.engine_id:
+                backend.connections.expect_stop()
+        if self._sleeper is not None:
+            self._sleeper.follow(idle, wanted)
+
+    def _is_busy(self, engine_ids: Set[str]) -> bool:
+        busy = set[bytes]().union(*(tunnel.busy_containers() for tunnel in self._open))
+        backends = filter(None, map(self._backends.get, busy))
+        return any(backend.container.engine_id in engine_ids for backend in backends)
 
     # ---- publishing ----
 
@@ -295,6 +354,7 @@ class ContainerAgent(TunnelClient):
                 self._forget_drained()
                 self._find_down_containers(now)
                 self._collect_rejections()
+                self._follow_demand()
             if self._changed.is_set():
                 self._publish()
                 pause = PUBLISH_SECONDS_PER_CONTAINER * len(self._backends)
@@ -319,7 +379,8 @@ class ContainerAgent(TunnelClient):
         down = tuple(
             LabelProblem(backend.container.source, message)
             for backend in self._backends.values()
-            if not backend.container.starting and (message := backend.connections.problem(now))
+            if (message := backend.connections.problem(now))
+            and self._takes_requests(backend.container)
         )
         if down != self._down:
             self._down = down
@@ -329,14 +390,23 @@ class ContainerAgent(TunnelClient):
         """Build the next inventory and answer the waiting polls, unless nothing has changed."""
         self._forget_drained()
         self._changed.clear()
+        withdrawn: Set[str] = frozenset()
+        if self._sleeper is not None:
+            withdrawn = self._sleeper.withdrawn.keys()
+            self._sleep_problems = tuple(self._sleeper.problems())
         self._report_problems()
+        region = self._description.region
         entries = tuple(
-            backend.entry(name.decode(), self._description.region)
+            backend.entry(
+                name.decode(), region, is_withdrawn=backend.container.engine_id in withdrawn
+            )
             for name, backend in self._backends.items()
         )
         problems = tuple(
             ContainerProblem(problem.source, problem.message)
-            for problem in _unique(self._source_problems, self._conflicts, self._down)
+            for problem in _unique(
+                self._source_problems, self._conflicts, self._sleep_problems, self._down
+            )
         )
         draining = frozenset(name.decode() for name in self._draining)
         inventory = InventoryMessage(self._inventory.version, entries, problems, draining)
@@ -351,10 +421,11 @@ class ContainerAgent(TunnelClient):
 
     def find(self, name: bytes) -> _Backend | None:
         backend = self._backends.get(name)
-        return None if backend is None or backend.container.starting else backend
+        return backend if backend and self._takes_requests(backend.container) else None
 
     def on_poll(self, tunnel: TunnelConnection, poll: Poll) -> None:
         self._collect_rejections()
+        self._follow_demand()
         for app, url in poll.urls.items():
             # Every gateway sends the URL.
             if self._on_url is not None and app in self._apps and app not in self._apps_with_url:
@@ -375,7 +446,9 @@ class ContainerAgent(TunnelClient):
 
     def _report_problems(self) -> None:
         """Log each problem once for as long as it lasts, and tell the source about changes."""
-        unknown_to_source = _unique(self._conflicts, self._down, self._rejected)
+        unknown_to_source = _unique(
+            self._conflicts, self._sleep_problems, self._down, self._rejected
+        )
         problems = _unique(self._source_problems, unknown_to_source)
         for problem in problems:
             if problem not in self._logged:
@@ -393,4 +466,4 @@ def _unique(*groups: Iterable[LabelProblem]) -> tuple[LabelProblem, ...]:
 
 def _describe(container: Container) -> str:
     host, port = container.address
-    return f"{container.source} ({host} port {port})"
+    return f"{container.source} ({container.socket or f'{host} port {port}'})"

@@ -1,7 +1,8 @@
 """Follows the labeled containers of a Docker or Podman engine.
 
-The source sends only GET requests. Their paths have no API version, which selects the engine's
-own, because new engines reject old versions and old engines reject new ones.
+The source sends only GET requests, unless it may stop and start containers. The paths have no API
+version, which selects the engine's own, because new engines reject old versions and old engines
+reject new ones.
 """
 
 import asyncio
@@ -10,6 +11,7 @@ import logging
 import os
 import time
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 from urllib.parse import urlsplit
@@ -17,6 +19,7 @@ from urllib.parse import urlsplit
 import aiohttp
 
 from smartgw_hosts.containers.docker_inventory import (
+    STOP_TIMEOUT,
     AgentLocation,
     Details,
     build_inventory,
@@ -25,7 +28,10 @@ from smartgw_hosts.containers.docker_inventory import (
 )
 from smartgw_hosts.containers.foreign_labels import read_traefik_settings
 from smartgw_hosts.containers.image_labels import ImageLabels
+from smartgw_hosts.containers.labels import SLEEP_LABEL
 from smartgw_hosts.containers.model import Inventory, LabelProblem
+from smartgw_hosts.containers.sleep import EngineError
+from smartgw_hosts.protocol.ids import safe_repr
 from smartgw_hosts.tasks import cancel_and_wait, wait_at_most
 
 _log = logging.getLogger(__name__)
@@ -43,12 +49,8 @@ _MALFORMED: Final = (ValueError, LookupError, TypeError, AttributeError)
 # Podman says "died" and "remove" where Docker says "die" and "destroy".
 _CONTAINER_EVENTS: Final = frozenset(
     {"start", "restart", "kill", "stop", "die", "died", "destroy", "remove"}
-    | {"pause", "unpause", "rename", "health_status"}
+    | {"pause", "unpause", "create", "rename", "health_status"}
 )
-
-
-class EngineError(Exception):
-    """The engine cannot be used at the moment. The text is safe to log."""
 
 
 def find_engine(environment: Mapping[str, str]) -> str:
@@ -75,11 +77,12 @@ def find_engine(environment: Mapping[str, str]) -> str:
 
 
 class DockerSource:
-    """A `Source` for one engine.
+    """A `Source` for one engine, and the `Engine` of a `Sleeper`.
 
     Args:
         url: The result of `find_engine`.
         resync_interval: Seconds between full listings.
+        allows_sleep: Whether to list the stopped containers that ask to sleep, too.
     """
 
     def __init__(
@@ -88,7 +91,11 @@ class DockerSource:
         images: ImageLabels | None = None,
         *,
         resync_interval: float = RESYNC_INTERVAL,
+        allows_sleep: bool = False,
     ) -> None:
+        self._allows_sleep = allows_sleep
+        self._has_mentioned_sleep = False
+        self._on_inventory: Callable[[Inventory], None] = lambda _: None
         self._url = url
         self._images = images or ImageLabels()
         self._socket = url.removeprefix("unix://") if url.startswith("unix://") else None
@@ -96,7 +103,7 @@ class DockerSource:
         self._own_id: str | None = None
         self._isolated = False
         self._details: dict[str, Details] = {}
-        """The labeled containers that are running, and the agent's own container, by id."""
+        """The labeled containers that run or sleep, and the agent's own container, by id."""
         self._signals: dict[str, dict[int, float]] = {}
         """When each container last received each signal."""
         self._traefik: set[str] = set()
@@ -108,10 +115,11 @@ class DockerSource:
 
     async def run(self, publish: Callable[[Inventory], None]) -> None:
         """Publish the labeled containers whenever they change, until canceled."""
+        self._on_inventory = publish
         while True:
             try:
                 async with self._session() as session:
-                    await self._follow(session, publish)
+                    await self._follow(session)
             except (aiohttp.ClientError, OSError, EngineError, *_MALFORMED) as error:
                 _log.debug("the connection to the container engine failed", exc_info=True)
                 self._report(self._explain(error))
@@ -119,6 +127,33 @@ class DockerSource:
 
     def rejected(self, problems: Sequence[LabelProblem]) -> None:
         """Do nothing, because an engine has no place to record problems."""
+
+    async def start(self, engine_id: str) -> None:
+        """Start a container that asks to sleep. Raises EngineError."""
+        await self._control(engine_id, "start")
+
+    async def stop(self, engine_id: str) -> None:
+        """Stop such a container with its own signal and timeout. Raises EngineError."""
+        await self._control(engine_id, "stop")
+
+    async def _control(self, engine_id: str, action: str) -> None:
+        details = self._details.get(engine_id)
+        if not (self._allows_sleep and details and details.asks_to_sleep):
+            return
+        path, timeout = f"/containers/{engine_id}/{action}", aiohttp.ClientTimeout(STOP_TIMEOUT)
+        try:
+            async with self._session() as session:
+                async with session.post(path, timeout=timeout) as response:
+                    if response.status in (401, 403, 405):
+                        raise EngineError(f"let the agent send POST /containers/ID/{action}")
+                    # 304 means that there was nothing to do, and 404 that the container is gone.
+                    if response.status not in (204, 304, 404):
+                        reason = json.loads(await response.read())["message"]
+                        raise EngineError(f"the engine says {safe_repr(reason)}")
+                await self._inspect(session, engine_id)
+        except (aiohttp.ClientError, OSError, *_MALFORMED) as error:
+            raise EngineError(f"the engine cannot be used: {self._explain(error)}") from None
+        self._publish()
 
     def _session(self) -> aiohttp.ClientSession:
         return aiohttp.ClientSession(
@@ -128,9 +163,7 @@ class DockerSource:
             read_bufsize=_MAX_EVENT_BYTES,
         )
 
-    async def _follow(
-        self, session: aiohttp.ClientSession, publish: Callable[[Inventory], None]
-    ) -> None:
+    async def _follow(self, session: aiohttp.ClientSession) -> None:
         """Keep the inventory current until the connection fails."""
         await self._locate_agent(session)
         # Subscribe before listing, so that no change falls between the two.
@@ -148,10 +181,10 @@ class DockerSource:
             try:
                 resync_at = time.monotonic() + self._resync_interval
                 while not reader.done():
-                    self._publish(publish)
+                    self._publish()
                     await wait_at_most(self._wake, resync_at - time.monotonic())
                     self._wake.clear()
-                    self._publish(publish)  # at once, in case a container is stopping
+                    self._publish()  # at once, in case a container is stopping
                     if time.monotonic() >= resync_at:
                         await self._list(session)
                         resync_at = time.monotonic() + self._resync_interval
@@ -181,12 +214,16 @@ class DockerSource:
         # A label filter would hide the containers whose `smartgw.app` is misspelled.
         listing = await _get(session, "/containers/json?all=true")
         self._images.keep_only({item["Id"] for item in listing})
+        still_asleep = set()
         for item in listing:
-            labels = item.get("Labels") or {}
-            is_labeled = has_labels(labels) and item.get("State") != "exited"
-            if is_labeled or _is_traefik(item):
+            labels, known = item.get("Labels") or {}, self._details.get(item["Id"])
+            has_exited = item.get("State") == "exited"
+            may_sleep = self._allows_sleep and SLEEP_LABEL in labels
+            if has_exited and known is not None and not known.running:
+                still_asleep.add(item["Id"])
+            elif may_sleep or (has_labels(labels) and not has_exited) or _is_traefik(item):
                 self._stale.add(item["Id"])
-        self._stale.update(self._details)
+        self._stale.update(self._details.keys() - still_asleep)
         if self._own_id:
             self._stale.add(self._own_id)
 
@@ -217,7 +254,11 @@ class DockerSource:
         if _is_traefik(config) and len(self._traefik) < _MAX_TRAEFIK_SETTINGS:
             arguments = [*(document.get("Args") or ()), *(config.get("Env") or ())]
             self._traefik |= read_traefik_settings(arguments, config.get("Labels") or ())
-        if document and document["State"]["Running"]:
+        asks_to_sleep = SLEEP_LABEL in (config.get("Labels") or ())
+        if asks_to_sleep and not (self._allows_sleep or self._has_mentioned_sleep):
+            self._has_mentioned_sleep = True
+            _log.info("the agent stops and starts containers only with --allow-sleep")
+        if document and (document["State"]["Running"] or (asks_to_sleep and self._allows_sleep)):
             mode, _, owner = document["HostConfig"]["NetworkMode"].partition(":")
             network_owner = None
             if mode == "container":
@@ -265,11 +306,13 @@ class DockerSource:
             signals[int(attributes["signal"])] = event["timeNano"] / 1e9
         elif action in ("die", "died"):
             # Even if the inspection fails, because another container may get the same address.
-            self._details.pop(container_id, None)
+            details = self._details.pop(container_id, None)
+            if details is not None and details.asks_to_sleep and self._allows_sleep:
+                self._details[container_id] = replace(details, running=False)
         self._stale.add(container_id)
         self._wake.set()
 
-    def _publish(self, publish: Callable[[Inventory], None]) -> None:
+    def _publish(self) -> None:
         own = self._details.get(self._own_id) if self._own_id else None
         if self._own_id and own is None:
             raise EngineError("it does not report the agent's own container as running")
@@ -283,10 +326,11 @@ class DockerSource:
             location=location,
             now=time.time(),
             traefik=self._traefik,
+            allows_sleep=self._allows_sleep,
         )
         if inventory != self._published:
             self._published = inventory
-            publish(inventory)
+            self._on_inventory(inventory)
 
     def _explain(self, error: Exception) -> str:
         cause = error.os_error if isinstance(error, aiohttp.ClientConnectorError) else error

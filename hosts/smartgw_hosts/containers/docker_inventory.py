@@ -14,6 +14,7 @@ from smartgw_hosts.containers.labels import (
     APP_LABEL,
     NETWORK_LABEL,
     PREFIX,
+    SLEEP_LABEL,
     LabelError,
     lost_settings,
     parse_labels,
@@ -60,7 +61,7 @@ class NetworkEndpoint:
 
 @dataclass(frozen=True, slots=True)
 class Details:
-    """What the agent keeps of a running container. It omits the environment, which has secrets.
+    """What the agent keeps of a container. It omits the environment, which has secrets.
 
     Attributes:
         labels: all labels, or none if the container has no `smartgw.*` label.
@@ -70,6 +71,8 @@ class Details:
         stop_signals: the signals that begin a shutdown. Others, such as SIGHUP, usually reload.
         exposed: the TCP ports that the image or the container declares.
         published: by container port, the machine's addresses and ports that lead to it.
+        running: false only for a container that asks to sleep.
+        auto_remove: whether the engine deletes the container when it stops.
     """
 
     name: str
@@ -84,6 +87,8 @@ class Details:
     networks: Mapping[str, NetworkEndpoint]
     exposed: tuple[int, ...]
     published: Mapping[int, list[tuple[str, int]]]
+    running: bool
+    auto_remove: bool
 
     @classmethod
     def parse(
@@ -137,7 +142,13 @@ class Details:
                 for port, bindings in ports.items()
                 if bindings
             },
+            running=bool(state.get("Running", True)),
+            auto_remove=bool(document["HostConfig"].get("AutoRemove")),
         )
+
+    @property
+    def asks_to_sleep(self) -> bool:
+        return SLEEP_LABEL in self.labels and SLEEP_LABEL not in self.inherited
 
 
 @dataclass(frozen=True, slots=True)
@@ -171,38 +182,47 @@ def build_inventory(
     location: AgentLocation,
     now: float,
     traefik: Set[str] = frozenset(),
+    allows_sleep: bool = False,
 ) -> Inventory:
     """Return the containers to serve and the problems with them and the others.
 
     Args:
-        running: the running containers by id.
+        running: the running and the sleeping containers by id.
         signals: by container id, when each signal was last sent, in seconds since the epoch.
         traefik: the result of `read_traefik_settings`.
+        allows_sleep: whether the agent may stop and start the containers that ask for it.
     """
     containers: dict[str, list[Container]] = {}
     problems = []
     warnings = defaultdict[Difference, set[str]](set)
     # A replacement can have its predecessor's name before that is known to be gone, and it wins.
     for container_id, details in sorted(running.items(), key=lambda item: item[1].started_at):
-        if _is_stopping(details, signals.get(container_id, {}), now):
+        asleep = not details.running or _is_stopping(details, signals.get(container_id, {}), now)
+        may_sleep = allows_sleep and details.asks_to_sleep and not details.auto_remove
+        if asleep and not may_sleep:
             continue
         source = f"container {details.name}"
+        if allows_sleep and details.asks_to_sleep and details.auto_remove:
+            message = "never sleeps, because stopping would delete it; run it without --rm"
+            problems.append(LabelProblem(source=source, message=message))
         try:
             trusted = _trusted_labels(details)
             parsed = parse_labels(trusted, traefik=traefik)
             for difference in lost_settings(trusted, parsed, traefik):
                 warnings[difference].update(labels.app for labels in parsed)
-            if not details.ready:
+            if not (details.ready or may_sleep):
                 # A path needs its route early, or else the frontend would get its requests.
                 parsed = [labels for labels in parsed if labels.path and details.starting]
             if parsed:
                 containers[details.name] = [
                     labels.container(
                         name=details.name + labels.suffix,
-                        address=_address(details, labels, location),
+                        address=("", 0) if asleep else _address(details, labels, location),
                         source=source,
-                        starting=details.starting,
-                        created=int(details.created_at * 1000) if labels.policy else 0,
+                        starting=not (details.ready or asleep),
+                        created=int(details.created_at * 1000),
+                        engine_id=container_id if may_sleep else "",
+                        asleep=asleep,
                     )
                     for labels in parsed
                 ]

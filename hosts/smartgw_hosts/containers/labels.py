@@ -1,8 +1,11 @@
-"""Parses the `smartgw.*` labels of a container or Service."""
+"""Parses the `smartgw.*` labels of a container, a Service or an app's file."""
 
 import difflib
 import re
 from collections.abc import Callable, Collection, Mapping, Sequence, Set
+from contextlib import suppress
+from datetime import datetime
+from functools import partial
 from itertools import permutations
 from typing import Any, Final
 
@@ -11,19 +14,22 @@ from smartgw_hosts.containers.model import BackendTls, Labels
 from smartgw_hosts.protocol.ids import ID_PATTERN, check_path, is_dns_label, safe_repr
 from smartgw_hosts.protocol.messages import MAX_TEXT_BYTES, WEIGHT_RANGE
 from smartgw_hosts.sidecar.options import read_check_path, read_host_header
-from smartgw_hosts.spelling import a_label, is_on, parse_boolean
+from smartgw_hosts.spelling import a_label, duration_seconds, is_on, parse_boolean
+from smartgw_hosts.tunnel.inventory import MAX_TIMES, AppTimes
 
 PREFIX: Final = "smartgw."
 APP_LABEL: Final = "smartgw.app"
 NETWORK_LABEL: Final = "smartgw.network"
 POLICY_LABEL: Final = "smartgw.policy"
 CONSENT_LABEL: Final = "smartgw.ignore-other-proxies"
+SLEEP_LABEL: Final = "smartgw.sleep-after"
+TIME_LABELS: Final = (SLEEP_LABEL, "smartgw.expire-after", "smartgw.expires-at")
 MAX_HOSTNAMES: Final = 16
 MAX_TARGETS: Final = 16
 """The number of ports and paths that one container or Service can serve."""
 
 _GROUPED: Final = re.compile(r"smartgw\.([a-z0-9-]{1,32})\.([^.]+)")
-_INHERITED: Final = ("app", "network", "policy", "version", "weight")
+_INHERITED: Final = ("app", "network", "policy", "version", "weight", *AppTimes._fields)
 _PORT_OPTIONS: Final = ("port", "https", "http2", "health_path", "host_header")
 _NUMBER: Final = re.compile(r"[0-9]{1,9}")
 _PORT_NAME: Final = re.compile(r"(?=.*[a-z])[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?")
@@ -37,6 +43,7 @@ def parse_labels(
     labels: Mapping[str, str],
     *,
     unsupported: Collection[str] = (),
+    also: Collection[str] = (),
     traefik: Set[str] = frozenset(),
 ) -> list[Labels]:
     """Parse the `smartgw.*` labels into one item for each group and path.
@@ -44,6 +51,7 @@ def parse_labels(
     Args:
         labels: all labels of a container or Service.
         unsupported: labels that mean nothing to this source, such as `NETWORK_LABEL`.
+        also: labels that the source has read itself, to suggest for a misspelled one.
         traefik: the result of `read_traefik_settings`.
 
     Raises:
@@ -58,7 +66,7 @@ def parse_labels(
         grouped = _GROUPED.fullmatch(label)
         group, name = (grouped[1], PREFIX + grouped[2]) if grouped else ("", label)
         if name not in known or (group and name == CONSENT_LABEL):
-            raise LabelError(f"unknown label {safe_repr(label)}; {_suggest(name, known)}")
+            raise LabelError(f"unknown label {safe_repr(label)}; {_suggest(name, [*known, *also])}")
         try:
             value = _PARSERS[name](text.strip())
         except ValueError as error:
@@ -219,6 +227,21 @@ def _identifier(text: str) -> str:
     return text
 
 
+def _duration(text: str, longest: int) -> int:
+    with suppress(ValueError):
+        if 1 <= (seconds := duration_seconds(text)) <= longest:
+            return seconds
+    raise ValueError(f"must be a duration from 1s to {longest // 86_400}d, such as 15m, 12h or 7d")
+
+
+def _moment(text: str) -> int:
+    with suppress(ValueError, OverflowError):
+        moment = datetime.fromisoformat(text)
+        if moment.tzinfo is not None and 1 <= moment.timestamp() <= MAX_TIMES.expires_at:
+            return int(moment.timestamp())
+    raise ValueError("must be a time with a UTC offset, such as 2027-01-31T12:00:00Z")
+
+
 _PARSERS: Final[Mapping[str, Callable[[str], object]]] = {
     APP_LABEL: _app,
     "smartgw.port": _port,
@@ -234,5 +257,8 @@ _PARSERS: Final[Mapping[str, Callable[[str], object]]] = {
     "smartgw.hostnames": _hostnames,
     "smartgw.deployment": _identifier,
     POLICY_LABEL: _identifier,
+    SLEEP_LABEL: partial(_duration, longest=MAX_TIMES.sleep_after),
+    "smartgw.expire-after": partial(_duration, longest=MAX_TIMES.expire_after),
+    "smartgw.expires-at": _moment,
     CONSENT_LABEL: str,
 }

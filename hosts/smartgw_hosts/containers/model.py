@@ -1,8 +1,10 @@
-"""What a source, such as Docker or Kubernetes, tells the container agent."""
+"""What a source, such as Docker, Kubernetes or a directory, tells the container agent."""
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Protocol
+
+from smartgw_hosts.tunnel.inventory import NO_TIMES, AppTimes
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,7 +27,7 @@ class BackendTls:
 
 @dataclass(frozen=True, slots=True)
 class Container:
-    """A container or pod that serves an app.
+    """A container, pod or process that serves an app.
 
     Attributes:
         name: any text that is stable and unique within one agent. The host id is derived from it.
@@ -40,8 +42,11 @@ class Container:
         policy: the named policy that must guard the container, or empty.
         path: the only path prefix that the container serves, or empty.
         strip_path: whether gateways remove that prefix from requests.
-        starting: whether the container only reserves its path, and gets no requests yet.
+        starting: whether the container only reserves its path or its app, and gets no requests yet.
         created: Unix milliseconds, or 0 if unknown. The newest container chooses the policy.
+        socket: a Unix socket that replaces `address`, or empty.
+        engine_id: the id by which the agent may stop and start the container, or empty.
+        asleep: whether such a container is stopped or stopping. It then has no `address`.
     """
 
     name: str
@@ -62,6 +67,10 @@ class Container:
     strip_path: bool = False
     starting: bool = False
     created: int = 0
+    times: AppTimes = NO_TIMES
+    socket: str = ""
+    engine_id: str = ""
+    asleep: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,6 +99,9 @@ class Labels:
     path: str = ""
     strip_path: bool = False
     group: str = ""
+    sleep_after: int = 0
+    expire_after: int = 0
+    expires_at: int = 0
 
     @property
     def suffix(self) -> str:
@@ -105,6 +117,8 @@ class Labels:
         region: str = "",
         starting: bool = False,
         created: int = 0,
+        engine_id: str = "",
+        asleep: bool = False,
     ) -> Container:
         """Return the container that these labels describe at `address`."""
         return Container(
@@ -126,6 +140,9 @@ class Labels:
             strip_path=self.strip_path,
             starting=starting,
             created=created,
+            times=AppTimes(self.sleep_after, self.expire_after, self.expires_at),
+            engine_id=engine_id,
+            asleep=asleep,
         )
 
 

@@ -9,20 +9,28 @@ from collections.abc import Callable, Collection
 from functools import lru_cache
 from typing import Final
 
+from smartgw_hosts.containers.app_file import source_of
 from smartgw_hosts.containers.model import Container
 from smartgw_hosts.http.heads import RequestHead
 from smartgw_hosts.pinned_tls import unverified_tls
-from smartgw_hosts.protocol.addresses import Address
-from smartgw_hosts.protocol.messages import APP_UNHEALTHY
+from smartgw_hosts.protocol.messages import APP_UNHEALTHY, APP_UNREACHABLE
 from smartgw_hosts.sidecar.checks import AppFailure
+from smartgw_hosts.sidecar.options import AppAddress
 from smartgw_hosts.sidecar.provider import Provider
 from smartgw_hosts.sidecar.upstream import DOWN_PROBE_INTERVAL, AppPool
+from smartgw_hosts.tasks import wait_at_most
+from smartgw_hosts.tunnel.inventory import NO_RESPONSE
 
 MAX_PROBE_INTERVAL: Final = 5.0
 PROBE_BACKOFF: Final = 1.05
 """Probes slow down while a container stays down, because there may be thousands of them. A start is
 noticed within about 5% of the time that it took.
 """
+SLEEPING_PROBE_INTERVAL: Final = 60.0
+SLEEPING_PROBE_BACKOFF: Final = 2.0
+"""For an app that sleeps. A waiting request makes its probes frequent again."""
+_WANTED_SECONDS: Final = 3.0
+_STOP_SECONDS: Final = 60.0
 DOWN_GRACE_SECONDS: Final = 30.0
 """How long a container may be down, for example while it starts, before that is a problem."""
 
@@ -61,12 +69,13 @@ class ContainerPool(AppPool):
 
     Attributes:
         find_substitute: returns the pool that takes over a removed container's uploads, if any.
+        sleeps: whether something other than the agent stops the app while it is idle.
     """
 
     def __init__(self, container: Container) -> None:
         host, port = container.address
         provider = Provider(
-            Address("http", host, port),
+            AppAddress("http", host, port, socket=container.socket),
             host_header=container.host_header,
             check=container.health_path,
         )
@@ -74,6 +83,8 @@ class ContainerPool(AppPool):
         self.up = False
         self.fails_fast = True
         self.find_substitute: Callable[[], AppPool | None] | None = None
+        self.sleeps = False
+        self._wanted_until = self._stop_expected_until = 0.0
         self._source = container.source
         self._down_since = time.monotonic()
         self._was_up = False
@@ -97,21 +108,51 @@ class ContainerPool(AppPool):
     async def watch(self) -> None:
         """Run the health check, or else probe the container only while it is down.
 
-        Idle containers need no probes, because the source reports when they stop.
+        Idle containers need no probes, because the source or a request shows when they stop.
         """
         if self._has_health_check:
             await self._watch_health()
         interval = DOWN_PROBE_INTERVAL
         while True:
-            if self.up:
+            if self.up and time.monotonic() >= self._stop_expected_until:
                 self._wake.clear()
                 await self._wake.wait()
                 interval = DOWN_PROBE_INTERVAL
             with contextlib.suppress(OSError):
                 await (self._probe_http2() if self.http2 else self._probe())
             self.first_result.set()
-            await asyncio.sleep(interval)
-            interval = min(PROBE_BACKOFF * interval, MAX_PROBE_INTERVAL)
+            if self._is_wanted():
+                interval = DOWN_PROBE_INTERVAL
+            self._wake.clear()
+            await wait_at_most(self._wake, interval)
+            if self.sleeps:
+                interval = min(SLEEPING_PROBE_BACKOFF * interval, SLEEPING_PROBE_INTERVAL)
+            else:
+                interval = min(PROBE_BACKOFF * interval, MAX_PROBE_INTERVAL)
+
+    def expect_start(self) -> None:
+        """Notice a start in the next seconds at once, because requests are waiting."""
+        was_wanted = self._is_wanted()
+        self._wanted_until = time.monotonic() + _WANTED_SECONDS
+        if not (self.up or was_wanted):
+            self._wake.set()
+
+    def expect_stop(self) -> None:
+        """Notice without a request when a webhook's receiver stops the app."""
+        self.sleeps = True
+        self._stop_expected_until = time.monotonic() + _STOP_SECONDS
+        self._wake.set()
+
+    def _is_wanted(self) -> bool:
+        return not self.up and time.monotonic() < self._wanted_until
+
+    def _is_restarting(self) -> bool:
+        return self._is_wanted() or (not self.sleeps and super()._is_restarting())
+
+    def _check_interval(self) -> float:
+        is_stopped = self.reason == APP_UNREACHABLE and not self.up
+        is_asleep = self.sleeps and time.monotonic() - self._down_since >= DOWN_GRACE_SECONDS
+        return SLEEPING_PROBE_INTERVAL if is_stopped and is_asleep else super()._check_interval()
 
     def retire(self) -> None:
         """Stop connecting and reusing connections, but let requests in progress finish.
@@ -130,6 +171,8 @@ class ContainerPool(AppPool):
         """Return the likely mistake if the container has been down for a long time."""
         if self.up or now - self._down_since < DOWN_GRACE_SECONDS:
             return None
+        if self.sleeps and self.reason == APP_UNREACHABLE and not self._tls_error:
+            return None
         if self._tls_error:
             return (
                 f"fails the TLS handshake on port {self.port} ({self._tls_error}); check that the "
@@ -137,7 +180,9 @@ class ContainerPool(AppPool):
             )
         if self.reason == APP_UNHEALTHY:
             return "fails its health check; check the app's log and the label smartgw.health-path"
-        failure = "does not respond to HTTP/2" if self.http2 else "does not respond"
+        failure = f"{NO_RESPONSE} to HTTP/2" if self.http2 else NO_RESPONSE
+        if self._source.startswith(source_of("")):
+            return f"{failure} at its address; start the app, or correct the file"
         return (
             f"{failure} on port {self.port}; check the label smartgw.port, that the app listens on "
             "0.0.0.0, and that the agent can reach the container's network"
@@ -178,7 +223,7 @@ class ContainerPool(AppPool):
         if failure is None:
             if self._was_up:
                 _log.info("%s at %s is back", self._source, self._address.authority)
-        elif self._was_up and not self._closed:
+        elif self._was_up and not (self._closed or self.sleeps):
             _log.warning("%s at %s %s", self._source, self._address.authority, failure.problem)
 
     def track_downtime(self) -> None:

@@ -248,7 +248,7 @@ class AppPool:
         streak = 0
         passed_before = False
         while True:
-            due = time.monotonic() + CHECK_INTERVAL
+            due = time.monotonic() + self._check_interval()
             sent, answered = self.last_sent, self.last_answered
             try:
                 failure = await health_failure(self.dial, self.provider, self._warn_of_redirect)
@@ -287,6 +287,9 @@ class AppPool:
                 await wait_at_most(self._wake, max(0.0, due - time.monotonic()))
             if self._is_restarting():
                 await asyncio.sleep(self._probe_factor * DOWN_PROBE_INTERVAL)
+
+    def _check_interval(self) -> float:
+        return CHECK_INTERVAL
 
     def _warn_of_redirect(self, text: str) -> None:
         if not self._warned_of_redirect:

@@ -10,7 +10,7 @@ import json
 import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, NamedTuple
 from urllib.parse import quote
 
 from smartgw_hosts.cache import MIB, Memo
@@ -43,6 +43,8 @@ MAX_HOSTNAMES: Final = 16
 """Maximum number of hostnames per container."""
 MAX_PROBLEMS: Final = 100
 """Maximum number of problems in a message. Further problems are omitted."""
+NO_RESPONSE: Final = "does not respond"
+"""Begins the problem of a container that stays down."""
 MAX_MESSAGE_LENGTH: Final = 400
 MAX_URLS: Final = 100
 """Maximum number of app URLs in a poll."""
@@ -52,10 +54,22 @@ MAX_POLL_BYTES: Final = 256 << 10
 _MAX_SOURCE_LENGTH: Final = 200
 _MAX_HOSTNAME_LENGTH: Final = 253
 _MAX_JSON_VALUES: Final = 48 * MAX_CONTAINERS
-"""An entry has up to 39 strings, including the field names. Problems need room too."""
+"""An entry has up to 44 strings, including the field names. Problems need room too."""
 _MAX_CONTAINER_BYTES: Final = MAX_INVENTORY_BYTES - MAX_POLL_BYTES
 _SEPARATOR: Final = "."
 _NAME: Final = re.compile(ID_PATTERN)
+
+
+class AppTimes(NamedTuple):
+    """When a container asks its app to sleep and to expire, in seconds. 0 means never."""
+
+    sleep_after: int = 0
+    expire_after: int = 0
+    expires_at: int = 0
+
+
+NO_TIMES: Final = AppTimes()
+MAX_TIMES: Final = AppTimes(30 * 86_400, 365 * 86_400, expires_at=100_000_000_000)
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,6 +84,7 @@ class ContainerEntry:
         policy: the named policy that must guard the container, or "".
         path: the only path prefix that the container serves, or "".
         created: when the container was created, in Unix milliseconds, or 0 if that is unknown.
+        asleep: whether the container is unready because it is idle, and starts on demand.
     """
 
     name: str
@@ -86,6 +101,8 @@ class ContainerEntry:
     path: str = ""
     strip_path: bool = False
     created: int = 0
+    times: AppTimes = NO_TIMES
+    asleep: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -260,6 +277,8 @@ def _entry_to_json(entry: ContainerEntry) -> dict[str, object]:
         "strip_path": entry.strip_path,
         "created": entry.created,
         "unready": entry.unready_reason,
+        "asleep": entry.asleep,
+        **entry.times._asdict(),
     }
     present = {name: value for name, value in optional.items() if value}
     return {"name": entry.name, "app": entry.app, "weight": entry.weight, **present}
@@ -329,7 +348,19 @@ def _read_entry(fields: Mapping[str, object], source: str) -> ContainerEntry:
         path=check_path(fields["path"]) if "path" in fields else "",
         strip_path=_read_flag(fields, "strip_path"),
         created=_read_integer(fields.get("created", 0), "created", minimum=0),
+        times=_read_times(fields),
+        asleep=_read_flag(fields, "asleep"),
     )
+
+
+def _read_times(fields: Mapping[str, object]) -> AppTimes:
+    if fields.keys().isdisjoint(AppTimes._fields):
+        return NO_TIMES
+    times = AppTimes(*(_read_integer(fields.get(name, 0), name, 0) for name in AppTimes._fields))
+    for name, value, limit in zip(AppTimes._fields, times, MAX_TIMES, strict=True):
+        if value > limit:
+            raise ValueError(f"{name}: must be at most {limit}")
+    return times
 
 
 def _read_flag(fields: Mapping[str, object], name: str) -> bool:

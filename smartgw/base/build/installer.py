@@ -779,7 +779,8 @@ def _upgrade_host(unit: Path, old: Path, new: Path) -> None:
     # A service that waits for a repair has only a control process.
     was_running = old_pid != "0" or show("ControlPID") != "0"
     # An agent reports no status. Any other host without one has never had a request.
-    may_have_requests = bool(show("StatusText")) or "docker" in _unit_command(unit)
+    is_agent = not {"docker", "directory"}.isdisjoint(_unit_command(unit))
+    may_have_requests = bool(show("StatusText")) or is_agent
 
     def switch(content: str, *, replace_process: bool) -> None:
         _write(unit, content, mode=0o644)

@@ -94,6 +94,17 @@ examples:
   smartgw invite host --{0} --app '*'     on a gateway; prints the token
   smartgw host {0} --join TOKEN
 """
+_DIRECTORY_HELP = """\
+Serves an app for each file APP.toml in the directory, and follows changes within two seconds. A
+file has the app's port or address, and any of the container labels without their prefix:
+
+  port = 3000
+  policy = "staff"
+
+examples:
+  smartgw invite host --directory --app 'pr-*'     on a gateway; prints the token
+  smartgw host directory --join TOKEN /srv/apps
+"""
 
 DEFAULT_NATS_URL = "nats://127.0.0.1:4222"
 DEFAULT_LISTEN = "0.0.0.0:9000"
@@ -427,6 +438,12 @@ _KUBERNETES = (
 )
 _READY_FILE = _option("ready-file", "FILE", Path, argparse.SUPPRESS)
 """For a container's health check: a file to create once a gateway has accepted the agent."""
+_ALLOW_SLEEP = _switch(
+    "allow-sleep", "stop and start the containers that have the label smartgw.sleep-after"
+)
+_DIRECTORY = argument(
+    "directory", metavar="DIR", nargs="?", type=Path, help="directory with a file for each app"
+)
 _POLICY = _option(
     "policy",
     "POLICY",
@@ -434,7 +451,7 @@ _POLICY = _option(
     "without --join: guard the app with an existing policy, or user:NAME to require that "
     "person's password",
 )
-_OPTIONS = (*_COMMON, *_APP, *_KUBERNETES, _READY_FILE, _POLICY)
+_OPTIONS = (*_COMMON, *_APP, *_KUBERNETES, _READY_FILE, _ALLOW_SLEEP, _POLICY)
 """The options that can also be set as environment variables."""
 _URL = argument(
     "url",
@@ -498,7 +515,10 @@ def _command(source: str | None, epilog: str, *arguments: Argument) -> Command:
 
 
 COMMAND = _command(None, EXAMPLES, _URL, *_COMMON, *_APP, *_LOGIN, _FORCE, *_SERVICE, *_DEPLOY)
-DOCKER = _command("docker", _AGENT_HELP.format("docker"), *_COMMON, _READY_FILE, *_SERVICE)
+DOCKER = _command(
+    "docker", _AGENT_HELP.format("docker"), *_COMMON, _ALLOW_SLEEP, _READY_FILE, *_SERVICE
+)
+DIRECTORY = _command("directory", _DIRECTORY_HELP, _DIRECTORY, *_COMMON, _READY_FILE, *_SERVICE)
 KUBERNETES = _command(
     "kubernetes", _AGENT_HELP.format("kubernetes"), *_COMMON, _READY_FILE, *_KUBERNETES
 )

@@ -1,4 +1,4 @@
-"""`smartgw host docker` and `kubernetes`: runs the container agent."""
+"""`smartgw host docker`, `kubernetes` and `directory`: runs the container agent."""
 
 import asyncio
 import os
@@ -21,22 +21,33 @@ from smartgw_hosts.tasks import first_of
 
 # These need the libraries of the `containers` extra.
 lazy from smartgw_hosts.containers.agent import ContainerAgent
+lazy from smartgw_hosts.containers.directory import DirectorySource
 lazy from smartgw_hosts.containers.docker import DockerSource, find_engine
 lazy from smartgw_hosts.containers.image_labels import ImageLabels
 lazy from smartgw_hosts.containers.kubernetes.credentials import load_credentials
 lazy from smartgw_hosts.containers.kubernetes.namespaces import Namespaces
 lazy from smartgw_hosts.containers.kubernetes.source import KubernetesSource
+lazy from smartgw_hosts.containers.sleep import Sleeper
 
 LIST_TIMEOUT: Final = 10.0
 """Seconds that --check waits for the source's first listing."""
-_PAGES: Final = {"docker": "docs/apps/docker.md", "kubernetes": "docs/kubernetes/install.md"}
+_PAGES: Final = {
+    "docker": "docs/apps/docker.md",
+    "kubernetes": "docs/kubernetes/install.md",
+    "directory": "docs/apps/previews.md",
+}
 
 
 def _docker_source(host: Host) -> Source:
     # The installed service has its own user, who must own the file.
     is_trial = host.options.check or host.options.install
     images = ImageLabels(host.key.with_name(f"{host.key.name}.images"), saves=not is_trial)
-    return DockerSource(find_engine(os.environ), images)
+    return DockerSource(find_engine(os.environ), images, allows_sleep=host.options.allow_sleep)
+
+
+def _directory_source(host: Host) -> Source:
+    assert host.options.directory is not None
+    return DirectorySource(host.options.directory)
 
 
 def _kubernetes_source(host: Host) -> Source:
@@ -76,7 +87,11 @@ def _object_key(options: Options, option: str, text: str | None) -> tuple[str, s
     return namespace, name
 
 
-_SOURCES: Final = {"docker": _docker_source, "kubernetes": _kubernetes_source}
+_SOURCES: Final = {
+    "docker": _docker_source,
+    "kubernetes": _kubernetes_source,
+    "directory": _directory_source,
+}
 
 
 def run(host: Host) -> int:
@@ -86,7 +101,8 @@ def run(host: Host) -> int:
         if host.options.check:
             return asyncio.run(print_steps(_steps(host, source, agent), as_json=host.options.json))
         if host.options.install:
-            return install(host, docker_host=find_engine(os.environ))
+            is_docker = host.options.source == "docker"
+            return install(host, docker_host=find_engine(os.environ) if is_docker else None)
         tunnel.serve(host, agent, f"{host.options.source} agent {host.id}")
     return 0
 
@@ -106,7 +122,11 @@ def _create_agent(host: Host) -> tuple[Source, ContainerAgent]:
         ready_file.touch()  # fail now if the file cannot be created
         ready_file.unlink()
         options["on_serving"] = lambda _: ready_file.touch()
-    return source, ContainerAgent(source, region=host.options.region, on_url=on_url, **options)
+    sleeper = None
+    if host.options.allow_sleep and isinstance(source, DockerSource):
+        sleeper = Sleeper(source, host.key.with_name(f"{host.key.name}.asleep"))
+    region = host.options.region
+    return source, ContainerAgent(source, region=region, on_url=on_url, sleeper=sleeper, **options)
 
 
 async def _steps(host: Host, source: Source, agent: ContainerAgent) -> AsyncGenerator[CheckResult]:

@@ -265,12 +265,12 @@ def _report_earlier_hosts(host: Host, earlier: Mapping[str, Role], *, is_ready: 
     """Say which apps and addresses are no longer public, and which still are."""
     role = Role.of(host.options)
     for host_id, other in earlier.items():
-        address = other.address or "Docker"
+        address = other.target
         dropped = [app for app in other.apps if app not in role.apps]
         if host_id == host.id and dropped:
             former = ", ".join(dropped)
             note = f"no longer serves {former}. To run several hosts, give each its own --id."
-        elif host_id == host.id and other.address != role.address:
+        elif host_id == host.id and other.target != role.target:
             note = f"no longer serves {address}."
         elif host_id != host.id and role.shares_apps(other) and is_running(host_id):
             # Not --uninstall, which revokes the host, so that a rollback would need a new token.

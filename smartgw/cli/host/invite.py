@@ -73,6 +73,11 @@ _INSTRUCTIONS = {
         "your containers smartgw.app=NAME. For a systemd service, put sudo in front and add "
         "--install."
     ),
+    "directory": (
+        "Run this on the apps' machine, with a directory at the end, and add a file APP.toml there "
+        "for each app (see docs/apps/previews.md). For a systemd service, put sudo in front and "
+        "add --install."
+    ),
     "kubernetes": (
         "Run this in a DaemonSet with the token in a Secret (see docs/kubernetes/install.md), and "
         "label your Services smartgw.app=NAME."
@@ -161,8 +166,8 @@ _INVITE_GATEWAY: Final = action(
 def _create(api: ApiClient, args: argparse.Namespace) -> CreatedJoinToken:
     if args.hostnames and not args.agent:
         raise CommandError(
-            "--hostname applies to container labels, so it needs --docker or --kubernetes; for "
-            "other hosts, run: smartgw apps set APP --hostnames NAME"
+            "--hostname applies to container labels, so it needs --docker, --kubernetes or "
+            "--directory; for other hosts, run: smartgw apps set APP --hostnames NAME"
         )
     options = {
         "uses": args.uses,
@@ -363,6 +368,14 @@ _INVITE_HOST = action(
         dest="agent",
         one_of="agent",
         help="invite a DaemonSet of agents (implies --ephemeral)",
+    ),
+    argument(
+        "--directory",
+        action="store_const",
+        const="directory",
+        dest="agent",
+        one_of="agent",
+        help="invite an agent that serves an app for each file in a directory",
     ),
     argument(
         "--hostname",

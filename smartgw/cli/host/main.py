@@ -58,7 +58,7 @@ def _start(options: Options) -> int:
 
 
 def _reject_linux_options(options: Options) -> None:
-    if options.source:
+    if options.source in ("docker", "kubernetes"):
         raise CommandError(
             "the agent needs Linux to reach containers; run it as a container, or publish the "
             "app's port and run: smartgw host PORT"
@@ -72,4 +72,5 @@ def _reject_linux_options(options: Options) -> None:
 
 COMMAND = arguments.COMMAND._replace(run=run)
 DOCKER = arguments.DOCKER._replace(run=run)
+DIRECTORY = arguments.DIRECTORY._replace(run=run)
 KUBERNETES = arguments.KUBERNETES._replace(run=run)

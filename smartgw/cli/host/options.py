@@ -19,7 +19,7 @@ class Options:
     """The command's options, under their names on the command line. See `arguments`.
 
     Attributes:
-        source: "docker" or "kubernetes" for an agent.
+        source: "docker", "kubernetes" or "directory" for an agent.
         given: The name and text of each option with a value, so that a unit can repeat it.
         is_exposure_confirmed: Whether the user has agreed to publish a private app's address.
     """
@@ -85,6 +85,8 @@ class Options:
 
     # Agents
     ready_file: Path | None = None
+    directory: Path | None = None
+    allow_sleep: bool = False
     node: str | None = None
     namespace: Sequence[str] = ()
     tenant_namespace: Sequence[str] = ()

@@ -1,6 +1,8 @@
 """Completes the options of `smartgw host` from a service, a login or a token, and checks them."""
 
+import os
 from dataclasses import replace
+from pathlib import Path
 
 from smartgw.cli.host import service, token
 from smartgw.cli.host.arguments import (
@@ -26,6 +28,8 @@ _REQUIRED_OPTIONS = ("app", "to", "cluster", "id", "key")
 
 def resolve(options: Options) -> Host:
     """Return the host that the options describe. Raises CommandError, and usage errors exit."""
+    if options.source == "directory":
+        options = _with_directory(options)
     has_credentials = options.join or options.context or options.rejoin
     # A saved token cannot stand in for a login, or --policy would be silently ignored.
     may_use_service = options.install and not (has_credentials or options.policy)
@@ -60,6 +64,15 @@ def resolve(options: Options) -> Host:
     return Host(
         id=options.id, key=options.key, connection=connection, provider=provider, options=options
     )
+
+
+def _with_directory(options: Options) -> Options:
+    """Make the directory's path absolute, because it identifies the agent. Usage errors exit."""
+    if options.directory is None:
+        options.usage_error("add the directory with the apps' files to the end of the command")
+    if not options.directory.is_dir():
+        options.usage_error(f"{options.directory} is not a directory; create it first")
+    return replace(options, directory=Path(os.path.abspath(options.directory)))
 
 
 def _ask_for_address(options: Options) -> Options:
@@ -138,7 +151,9 @@ def _direct(options: Options) -> Direct:
         if not getattr(options, name)
     )
     if options.to is None and not options.given:
-        options.usage_error("name the app's port or URL, or choose from docker, kubernetes")
+        options.usage_error(
+            "name the app's port or URL, or choose from directory, docker, kubernetes"
+        )
     if options.to and options.cluster is None:
         options.usage_error(
             "add --join with the token from `smartgw invite host --app APP`, or run "

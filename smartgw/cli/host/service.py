@@ -8,7 +8,7 @@ import shlex
 import sys
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
 from hashlib import sha256
 from pathlib import Path
 
@@ -83,7 +83,7 @@ class Service:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Role:
-    """What a host serves. A Docker agent has no `address`.
+    """What a host serves. An agent has no `address`.
 
     The role is stored in the unit, which only root can change. If it came from the service's own
     files, a compromised host could pose as the host of another app and receive that app's token.
@@ -98,6 +98,7 @@ class Role:
     apps: list[str]
     deployments: list[str]
     version: str
+    directory: str | None = None
 
     @classmethod
     def of(cls, options: Options) -> Role:
@@ -118,13 +119,24 @@ class Role:
             apps=sorted(apps or (join.default_apps if "to" in values else join.apps)),
             deployments=sorted(deployments),
             version=values.get("app-version", ""),
+            directory=None if options.directory is None else str(options.directory),
         )
+
+    @property
+    def target(self) -> str:
+        """What the host serves, for messages."""
+        return self.address or self.directory or "Docker"
+
+    def to_json(self) -> str:
+        # After a rollback, an earlier release could not read a field that it does not know.
+        unused = () if self.directory else ("directory",)
+        return json.dumps({name: text for name, text in asdict(self).items() if name not in unused})
 
     def is_same_host(self, other: Role) -> bool:
         if self.single_use_id and self.single_use_id == other.single_use_id:
             return True
         return (
-            self.address == other.address
+            self.target == other.target
             and self.cluster == other.cluster
             and self.prefix == other.prefix
             and self.allowed_apps == other.allowed_apps
@@ -140,6 +152,7 @@ class Role:
             and self.cluster == other.cluster
             and self.prefix == other.prefix
             and (self.address is None) == (other.address is None)
+            and self.directory == other.directory
             and self.apps == other.apps
             and self.deployments == other.deployments
             and self.version == other.version
@@ -181,7 +194,7 @@ def describe(host_id: str) -> str:
     role = installed_roles().get(host_id)
     if role is None:
         return host_id
-    return f"{host_id} ({', '.join(role.apps)} at {role.address or 'Docker'})"
+    return f"{host_id} ({', '.join(role.apps)} at {role.target})"
 
 
 def describe_deployable() -> list[str]:
@@ -209,7 +222,9 @@ def find_installed(options: Options, *, may_guess: bool = False) -> Service | No
 
 def _is_selected(options: Options, host_id: str, role: Role) -> bool:
     """Return whether an installed host fits all options that tell hosts apart."""
-    if (role.address is None) != bool(options.source):
+    if (role.address is None) != bool(options.source) or (role.directory is None) != (
+        options.directory is None
+    ):
         return False
     if options.id:
         return host_id in (options.id, role.prefix + options.id)

@@ -6,7 +6,6 @@ import stat
 import sys
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
-from dataclasses import asdict
 from functools import partial
 from operator import itemgetter
 from pathlib import Path
@@ -134,13 +133,15 @@ def unit_text(service: Service, options: Options, engine_access: list[str]) -> s
         # Sorted by name, so that the same options always give the same unit.
         *(f"--{name}={text}" for name, text in sorted(_absolute(options.given), key=itemgetter(0))),
         *(f"--{name}" for name in ("raw", "http2", "insecure") if getattr(options, name)),
+        *(["--allow-sleep"] if options.allow_sleep else []),
+        *([str(options.directory)] if options.directory else []),
     ]
     settings = _SETTINGS.format(
         host_id=service.host_id,
         reload=systemd.command_line(
             [sys.executable, "-P", "-m", "smartgw.cli.host.reload", str(service.unit)]
         ),
-        role=json.dumps(asdict(Role.of(options))),
+        role=Role.of(options).to_json(),
         stop_timeout=int(max(options.shutdown_timeout, LONG_DRAIN_SECONDS)) + 10,
         mounts="".join(f"{line}\n" for line in (*engine_access, *mounts)),
         environment=f"EnvironmentFile={service.environment}\n" if has_environment else "",
@@ -176,11 +177,13 @@ def _readable_paths(options: Options, user: str) -> list[Path]:
     """Return the paths that the options name. Raises CommandError for an unreadable file."""
     given = _absolute(options.given)
     files = [Path(_path_of(name, text)) for name, text in given if name in _FILE_OPTIONS]
+    if options.directory:
+        files.append(options.directory)
     for path in files:
-        if not _may_access(user, path, stat.S_IROTH):
-            raise CommandError(
-                f"the service cannot read {path}; run: chgrp {user} {path} && chmod g+r {path}"
-            )
+        needed = {"r": stat.S_IROTH} | ({"x": stat.S_IXOTH} if path.is_dir() else {})
+        if not all(_may_access(user, path, permission) for permission in needed.values()):
+            fix = f"chgrp {user} {path} && chmod g+{''.join(needed)} {path}"
+            raise CommandError(f"the service cannot read {path}; run: {fix}")
         for parent in () if systemd.is_hidden(path) else path.parents:
             if not _may_access(user, parent, stat.S_IXOTH):
                 raise CommandError(f"the user {user} cannot enter {parent}; move {path} elsewhere")

@@ -100,7 +100,7 @@ def with_identity(options: Options, token: JoinToken) -> Options:
         adopt_identity(token, home / ".local/state/smartgw")
     try:
         key_file, host_id = ensure_identity(
-            token, options.source or str(options.to), options.key, options.id
+            token, str(options.directory or options.source or options.to), options.key, options.id
         )
     except keyfile.KeyFileError as error:
         raise CommandError(str(error)) from None

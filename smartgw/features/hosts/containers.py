@@ -321,7 +321,7 @@ def _record(
         state, reason, detail = agent.state, agent.reason, f"see its agent, {agent.host_id}"
     elif entry.unready_reason:
         state, reason = HostState.UNHEALTHY, entry.unready_reason
-        detail = f"{entry.source} {_UNREADY_DETAILS[reason]}"
+        detail = f"{entry.source} {'is asleep' if entry.asleep else _UNREADY_DETAILS[reason]}"
     elif awaited:
         state, reason = HostState.UNHEALTHY, APP_UNHEALTHY
         detail = f"{entry.source} waits for the route that guards {awaited}; see: smartgw status"

@@ -48,6 +48,7 @@ from smartgw.features.apps.deleted import (
     was_deleted,
 )
 from smartgw.features.apps.labeled_paths import MAX_PATHS, LabeledPath, write_paths
+from smartgw.features.apps.labeled_times import with_times
 from smartgw.features.apps.orphaned import ORPHANED_HOSTNAMES
 from smartgw.features.apps.policies import require_policy
 from smartgw.features.apps.problems import APP_NOT_SERVED
@@ -734,6 +735,9 @@ class Registrar:
         tenant = host_grant(host.granted).tenant_of_new_app(app_id)
         labels = ((REGISTERED_BY, self._grantor(host.host_id)),)
         app = App(app_id, tenant=tenant, owner=owner, labels=labels)
+        entry = self._tunneled.containers(_enrolled_id(host.host_id)).get(host.host_id)
+        if entry is not None and any(entry.times):
+            app = with_times(app, entry.times, entry.created)
         return self._required_policy(host).attach(app) if host.policy else app
 
     def _first_rules(self, batch: Mapping[str, HostRecord]) -> dict[str, RulesHead]:

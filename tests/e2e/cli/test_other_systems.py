@@ -9,12 +9,15 @@ import sys
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 import pytest
 
+from tests.support.apps.upstreams import Upstream, serve
 from tests.support.gateways.gateway import BASE_DOMAIN, Cluster, Gateway, wait_until
+from tests.support.hosts.container_agent import agent_options
 from tests.support.hosts.tunnel_hosts import tls_tunnel_settings
 from tests.support.processes.servers import Nats
 from tests.support.state.state_stores import BUCKET
@@ -108,6 +111,20 @@ def test_log_in_serve_and_stop_with_ctrl_c(
                 released.set()
                 host.kill()
                 app.shutdown()
+
+
+@pytest.mark.parametrize("system", ["darwin", "win32"])
+def test_serve_a_directory(system: str, gateway: Gateway, tmp_path: Path) -> None:
+    app_id = f"filed-{system}"
+    command = [*SYSTEMS[system], "host", "directory", *agent_options(gateway, tmp_path, app_id)]
+    with closing(Upstream(serve)) as app, subprocess.Popen([*command, str(tmp_path)]) as host:
+        try:
+            (tmp_path / f"{app_id}.toml").write_text(f"port = {app.port}")
+            wait_until(lambda: gateway.request(f"{app_id}.{BASE_DOMAIN}").status == 200)
+            host.send_signal(signal.SIGINT)
+            assert host.wait(60) == 0
+        finally:
+            host.kill()
 
 
 @pytest.mark.parametrize("command", ["init", "host 3000 --install", "host docker"])

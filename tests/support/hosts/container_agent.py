@@ -6,6 +6,7 @@ import json
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from pathlib import Path
 from typing import Any
 
 from smartgw.features.hosts.tokens import (
@@ -38,6 +39,13 @@ def join_token(
     status, response = gateway.internal(f"{JOIN_TOKENS_PATH}?wait=30", "POST", body)
     assert status == 201, response
     return JoinToken.parse(json.loads(response)["join"]).secret
+
+
+def agent_options(gateway: Gateway, folder: Path, apps: str) -> list[str]:
+    """Invite an agent, and return the options with which it joins and keeps its key in `folder`."""
+    status, response = gateway.internal(f"{JOIN_TOKENS_PATH}?wait=30", "POST", {"apps": [apps]})
+    assert status == 201, response
+    return ["--join", json.loads(response)["join"], "--key", str(folder / "agent.seed")]
 
 
 def listing_engine(**labels: Mapping[str, str]) -> Script:

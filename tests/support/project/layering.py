@@ -94,7 +94,7 @@ DOES_IO = _patterns("""
     smartgw_hosts: agent boot file_watch files joining keyfile machine middleware nats_client
         key_exchange pinned_tls resolver segments servers signals system tasks ticks write_guard
         race text verified_tls version
-    smartgw_hosts.containers: agent docker image_labels pool
+    smartgw_hosts.containers: agent directory docker image_labels pool sleep
     smartgw_hosts.containers.kubernetes: client credentials external_names mirror source
     smartgw_hosts.deploy: app_check checks comparison control reads
     smartgw_hosts.http: early_responses http2_scheduler http2_session reader relay tls tls_client

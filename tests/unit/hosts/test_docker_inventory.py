@@ -2,6 +2,7 @@
 
 import signal
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -153,7 +154,7 @@ def test_a_stop_signal_is_forgotten_after_a_restart_or_a_timeout() -> None:
     ).containers
 
 
-def test_a_container_with_a_policy_reports_when_it_was_created() -> None:
+def test_a_container_reports_when_it_was_created() -> None:
     assert inventory(details(labels={"smartgw.policy": "staff"})).containers[0].created == 1500
 
 
@@ -260,3 +261,22 @@ def test_a_container_that_depends_on_its_image_s_labels_is_not_served(
 def test_an_image_may_describe_its_server() -> None:
     (container,) = inventory(details(image={"smartgw.port": "8080"})).containers
     assert container.address[1] == 8080
+
+
+def test_only_a_container_that_asks_itself_sleeps_and_only_if_that_is_allowed() -> None:
+    asks = {"smartgw.sleep-after": "15m"}
+    stopped = {"Running": False, "Status": "exited"}
+
+    def listed(container: Details, *, allows_sleep: bool = True) -> list[tuple[str, bool]]:
+        built = build_inventory(
+            {"id": container}, signals={}, location=MACHINE, now=0, allows_sleep=allows_sleep
+        )
+        return [(each.engine_id, each.asleep) for each in built.containers]
+
+    assert listed(details(labels=asks)) == [("id", False)]
+    assert listed(details(labels=asks, state=stopped)) == [("id", True)]
+    assert listed(details(labels=asks), allows_sleep=False) == [("", False)]
+    assert listed(details(labels=asks, state=stopped), allows_sleep=False) == []
+    assert listed(details(image=asks)) == [("", False)]
+    assert listed(details(image=asks, state=stopped)) == []
+    assert listed(replace(details(labels=asks), auto_remove=True)) == [("", False)]

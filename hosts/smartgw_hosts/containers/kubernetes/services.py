@@ -10,7 +10,13 @@ from typing import Any, Final
 
 from smartgw_hosts.containers.kubernetes.external import Networks, refusal
 from smartgw_hosts.containers.kubernetes.namespaces import Namespaces
-from smartgw_hosts.containers.labels import NETWORK_LABEL, PREFIX, LabelError, parse_labels
+from smartgw_hosts.containers.labels import (
+    NETWORK_LABEL,
+    PREFIX,
+    TIME_LABELS,
+    LabelError,
+    parse_labels,
+)
 from smartgw_hosts.containers.model import BackendTls, Container, Inventory, LabelProblem, Labels
 from smartgw_hosts.protocol.ids import safe_repr
 
@@ -88,7 +94,9 @@ def parse_service(item: Mapping[str, Any], namespaces: Namespaces) -> list[Servi
     spec = item["spec"]
     service = Service(namespace=metadata["namespace"], name=metadata["name"], uid=metadata["uid"])
     try:
-        parsed = parse_labels(_merge_annotations(metadata), unsupported=[NETWORK_LABEL])
+        parsed = parse_labels(
+            _merge_annotations(metadata), unsupported=[NETWORK_LABEL, *TIME_LABELS]
+        )
         return [_with_labels(service, spec, labels, namespaces) for labels in parsed]
     except LabelError as error:
         return [replace(service, problems=(str(error),))]

@@ -9,7 +9,7 @@ import time
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from functools import partial
+from functools import cache, partial
 from itertools import islice
 from typing import Final
 
@@ -18,6 +18,7 @@ from smartgw.control.context import Context
 from smartgw.control.feature import Feature
 from smartgw.control.health.heartbeat import MAX_UNUSED_HOSTNAMES
 from smartgw.features.apps.labeled_hostnames import LabeledHostname
+from smartgw.features.apps.queries import get_app
 from smartgw.features.apps.records import LABELED_HOSTNAMES, app_key
 from smartgw.features.hosts.feature import HostsFeature
 from smartgw.features.hosts.labels.paths import LabelUpdate, PathPlanner
@@ -45,7 +46,7 @@ from smartgw.state.interface import (
     StateUnavailable,
 )
 from smartgw.telemetry.problem import Finding, ProblemType, Severity, Subject
-from smartgw_hosts.tunnel.inventory import ContainerProblem
+from smartgw_hosts.tunnel.inventory import NO_RESPONSE, ContainerProblem
 
 WORKLOAD_REJECTED: Final = ProblemType(
     id="workload_rejected",
@@ -91,7 +92,25 @@ class LabelsFeature(Feature):
 
     async def check(self, now: float) -> Sequence[Finding]:
         self._update(now)
-        return label_findings(self._hosts.problems())
+        return label_findings(self._problems())
+
+    def _problems(self) -> Iterator[tuple[str, ContainerProblem]]:
+        """Omit that a sleeping app is down. Its agent may not know that it sleeps."""
+        state = self.context.state or _NO_STATE
+
+        @cache
+        def stopped_sources(agent_id: str) -> set[str]:
+            return {
+                entry.source
+                for entry in self._hosts.containers(agent_id).values()
+                if entry.unready_reason and not (entry.asleep or entry.times.sleep_after)
+                if (app := get_app(state, entry.app)) and app.sleep_after
+            }
+
+        for agent_id, problem in self._hosts.problems():
+            is_down = problem.message.startswith(NO_RESPONSE)
+            if not (is_down and problem.source in stopped_sources(agent_id)):
+                yield agent_id, problem
 
     def _update(self, now: float) -> None:
         """Compare the labels with the shared state, and start the writes that are needed."""

@@ -33,6 +33,7 @@ from smartgw.features.hosts.labels.policies import (
     labeled_containers,
     remember_labels,
 )
+from smartgw.features.hosts.labels.times import changed_times
 from smartgw.features.hosts.policies import RequiredPolicy
 from smartgw.routing.grants import host_grant
 from smartgw.routing.rules.document import HostSubset, path_group
@@ -111,6 +112,10 @@ class PathPlanner:
             update = _with_history(updates.get(app_id, unchanged[app_id]), labeled)
             if update.records:
                 updates[app_id] = update
+        for app, changed, request in changed_times(by_id.values(), state, plan):
+            if app.app_id not in updates:  # otherwise it follows that write
+                records = {app_key(app.app_id): changed}
+                updates[app.app_id] = _update(state, app, records, "sleep-after", request)
         return updates
 
     def _updates(

@@ -143,7 +143,8 @@ def test_the_docker_agent_is_checked_and_installed(
     listing = listing_engine(shop=labels, bank=bank, typo={"smartgw.ap": "x"})
     with closing(Upstream(listing)) as engine:
         monkeypatch.setenv("DOCKER_HOST", f"tcp://127.0.0.1:{engine.port}")
-        installed = install(capsys, "docker", "--join", token)
+        installed = install(capsys, "docker", "--join", token, "--allow-sleep")
+        assert "--allow-sleep" in command_of(installed)
         assert main(["host", "docker", "--join", token, "--check"]) == 1
         output = capsys.readouterr().out
         assert "containers ready: 1; apps: boxed-shop" in output
@@ -160,6 +161,28 @@ def test_the_docker_agent_is_checked_and_installed(
             finally:
                 process.terminate()
         assert process.returncode == 0
+
+
+def test_a_directory_is_checked_and_installed(
+    tunnel_setup: TunnelSetup, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    token = join_string(tunnel_setup, capsys, "--directory", "--app", "filed-*")
+    (tmp_path / "my apps").mkdir(mode=0o750)
+    (tmp_path / "my apps/filed-shop.toml").write_text(f"port = {tunnel_setup.app.port}")
+    assert main(["host", "directory", "--join", token, "--check", "my apps"]) == 0
+    assert "apps: filed-shop" in capsys.readouterr().out
+    assert main(["host", "directory", "--join", token, "--install", "my apps"]) == 1
+    assert "chmod g+rx" in " ".join(capsys.readouterr().err.split())
+    (tmp_path / "my apps").chmod(0o755)
+    installed = install(capsys, "directory", "--join", token, "my apps")
+    assert "DOCKER_HOST" not in installed.unit.read_text()
+    assert service.describe(installed.host_id).endswith(f"at {tmp_path / 'my apps'})")
+    with subprocess.Popen(command_of(installed), cwd="/") as process:
+        try:
+            wait_until(lambda: tunnel_setup.serves(f"filed-shop.{BASE_DOMAIN}"))
+        finally:
+            process.terminate()
+    assert process.returncode == 0
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="changing a file's group requires root")
