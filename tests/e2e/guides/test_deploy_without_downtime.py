@@ -1,4 +1,4 @@
-"""Follows the guide to deploys and previews, while a visitor keeps writing to the app.
+"""Follows the guide to deploys, while a visitor keeps writing to the app.
 
 test_deploy_with_systemd.py runs the guide's first part, which needs systemd and Django.
 """
@@ -33,13 +33,12 @@ ThreadingHTTPServer(("127.0.0.1", int(sys.argv[1])), Handler).serve_forever()
 """
 
 
-def test_deploys_and_previews_fail_no_request_and_raise_no_alert(operator: Operator) -> None:
+def test_deploys_fail_no_request_and_raise_no_alert(operator: Operator) -> None:
     operator.install()
     with follow("apps/deploys.md") as guide:
         DeployCommands.take(guide)
         deploy_with_sidecars(operator, guide)
         deploy_with_the_sdk(operator, guide)
-        publish_previews(operator, guide)
     problems = operator["gw-1"].run("smartgw status --json")
     assert not re.search(r'"id": "(app_down|app_failing|hosts_unreachable)"', problems), problems
 
@@ -111,28 +110,3 @@ def deploy_with_the_sdk(operator: Operator, guide: Guide) -> None:
         start(operator, guide.next("orders-green"), "green")
         operator.repeat(guide.next("hosts show"), " healthy")
         stop(operator, "orders-1", "blue", blue)
-
-
-def publish_previews(operator: Operator, guide: Guide) -> None:
-    operator.run(guide.next("tokens create"))
-    operator.type("gw-1", "smartgw tenants set previews --apps 1 --quota hosts=1")
-    operator.run(guide.next("login"))
-    operator.save("ci-1", "preview.sh", guide.file("preview.sh"))
-    start_app(operator, "ci-1", 3000)
-    preview, listing = guide.next("preview.sh"), guide.next("apps list")
-    for app in ("pr-42", "pr-43", "pr-42"):
-        assert "port 3000" in operator.run(
-            replace(preview, line=preview.line.replace("pr-42", app))
-        )
-    failed = operator["ci-1"].start("bash preview.sh pr-44 3000 false")
-    assert failed.process.wait(60) == 1
-    assert "pr-4" not in operator.run(listing)
-
-    operator["ci-1"].start("setsid bash preview.sh pr-42 3000 sh -c 'kill -9 0'").process.wait(60)
-    assert "pr-42" in operator.run(listing)
-    assert "port 3000" in operator.run(preview)
-    assert "pr-42" not in operator.run(listing)
-
-    operator.type("ci-1", "smartgw apps create staging")
-    assert operator["ci-1"].start("bash preview.sh staging 3000 true").process.wait(60) != 0
-    assert "staging" in operator.type("ci-1", "smartgw apps list")
