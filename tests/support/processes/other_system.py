@@ -60,6 +60,7 @@ def imitate(platform: str) -> None:
         importlib.import_module(module)
     sysconfig.get_config_vars()
     remove(LINUX_ONLY)
+    vars(os)["process_cpu_count"] = os.cpu_count  # as without `sched_getaffinity`
     sys.addaudithook(hide_linux_files)
     os.environ["SMARTGW_NATIVE"] = "off"
     if platform == "darwin":
