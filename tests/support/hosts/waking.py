@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from tests.support.gateways.gateway import BASE_DOMAIN, Cluster, Gateway, wait_until
+from tests.support.gateways.machine_setup import merge
 from tests.support.hosts.tunnel_hosts import tls_tunnel_settings
 from tests.support.processes.servers import free_port
 
@@ -20,9 +21,9 @@ def two_gateways(folder: Path) -> Iterator[list[Gateway]]:
     cluster = Cluster()
     try:
         changes, _, _ = tls_tunnel_settings(folder)
-        first = Gateway(cluster, changes)
-        second = Gateway(cluster, changes | {"listen": {"peers": f"127.0.0.1:{free_port()}"}})
-        yield cluster.start(first, second)
+        addresses = (f"127.0.0.1:{free_port()}" for _ in range(2))
+        own = ({"listen": {"peers": at}, "tunnels": {"url": f"https://{at}"}} for at in addresses)
+        yield cluster.start(*(Gateway(cluster, merge(changes, each)) for each in own))
     finally:
         cluster.stop()
 
