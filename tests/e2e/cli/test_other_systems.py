@@ -114,9 +114,14 @@ def test_log_in_serve_and_stop_with_ctrl_c(
 
 
 @pytest.mark.parametrize("system", ["darwin", "win32"])
-def test_serve_a_directory(system: str, gateway: Gateway, tmp_path: Path) -> None:
+def test_serve_a_directory(
+    system: str, gateway: Gateway, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     app_id = f"filed-{system}"
-    command = [*SYSTEMS[system], "host", "directory", *agent_options(gateway, tmp_path, app_id)]
+    _, token, *key = agent_options(gateway, tmp_path, app_id)
+    # Hiding a token in the arguments needs the real system's C library.
+    monkeypatch.setenv("SMARTGW_HOST_JOIN", token)
+    command = [*SYSTEMS[system], "host", "directory", *key]
     with closing(Upstream(serve)) as app, subprocess.Popen([*command, str(tmp_path)]) as host:
         try:
             (tmp_path / f"{app_id}.toml").write_text(f"port = {app.port}")
