@@ -6,7 +6,6 @@ from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from typing import Final
 
-from smartgw_hosts import system
 from smartgw_hosts.containers.labels import (
     APP_LABEL,
     CONSENT_LABEL,
@@ -17,7 +16,6 @@ from smartgw_hosts.containers.labels import (
 )
 from smartgw_hosts.containers.model import BackendTls, Container, Labels
 from smartgw_hosts.protocol.ids import is_dns_label, safe_repr
-from smartgw_hosts.sidecar.loopback import LOCALHOST
 from smartgw_hosts.sidecar.options import AppAddress, expand_port, read_app_address
 
 SUFFIX: Final = ".toml"
@@ -67,7 +65,7 @@ def parse_app_file(name: str, text: str, modified: int) -> list[Container]:
         )
     # The first item has no group, and `_container` rejects a port that is not a number.
     port = parsed[0].port if isinstance(parsed[0].port, int) else 0
-    main = AppAddress("http", LOCALHOST, port) if address is None else _address(address)
+    main = AppAddress("http", "localhost", port) if address is None else _address(address)
     return [
         _container(each, main, name=stem + each.suffix, source=source_of(name), created=modified)
         for each in parsed
@@ -95,8 +93,6 @@ def _address(text: str) -> AppAddress:
             'key address must be a port, a URL without a path such as "http://10.0.0.5:3000", or '
             'a socket such as "unix:/run/shop.sock"'
         )
-    if address.socket and not system.HAS_UNIX_SOCKETS:
-        raise LabelError("key address is a Unix socket, which Windows lacks; use the app's port")
     return address
 
 

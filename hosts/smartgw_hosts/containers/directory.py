@@ -14,6 +14,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
+from smartgw_hosts import system
 from smartgw_hosts.containers.app_file import is_app_file, parse_app_file, source_of
 from smartgw_hosts.containers.labels import LabelError
 from smartgw_hosts.containers.model import Container, Inventory, LabelProblem
@@ -127,8 +128,7 @@ class DirectorySource:
         path = self._path / name
         kept = replace(self._files.get(name, _File()), stamp=stamp)
         try:
-            modified = max(1, stamp[0] // 1_000_000)
-            file = _File(stamp, parse_app_file(name, read_text(path, MAX_FILE_BYTES), modified))
+            file = _File(stamp, _load(path, modified=max(1, stamp[0] // 1_000_000)))
         except LabelError as error:
             file = replace(kept, error=str(error))
         except PermissionError:
@@ -140,6 +140,14 @@ class DirectorySource:
             return False
         self._files[name] = file
         return True
+
+
+def _load(path: Path, modified: int) -> list[Container]:
+    """Raises OSError and LabelError."""
+    containers = parse_app_file(path.name, read_text(path, MAX_FILE_BYTES), modified)
+    if not system.HAS_UNIX_SOCKETS and any(each.socket for each in containers):
+        raise LabelError("key address is a Unix socket, which Windows lacks; use the app's port")
+    return containers
 
 
 def _stamp(path: Path | str, kind: int) -> _Stamp | None:

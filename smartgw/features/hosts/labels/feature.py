@@ -96,21 +96,20 @@ class LabelsFeature(Feature):
 
     def _problems(self) -> Iterator[tuple[str, ContainerProblem]]:
         """Omit that a sleeping app is down. Its agent may not know that it sleeps."""
-        state = self.context.state or _NO_STATE
-
-        @cache
-        def stopped_sources(agent_id: str) -> set[str]:
-            return {
-                entry.source
-                for entry in self._hosts.containers(agent_id).values()
-                if entry.unready_reason and not (entry.asleep or entry.times.sleep_after)
-                if (app := get_app(state, entry.app)) and app.sleep_after
-            }
-
+        stopped_sources = cache(self._stopped_sources)
         for agent_id, problem in self._hosts.problems():
             is_down = problem.message.startswith(NO_RESPONSE)
             if not (is_down and problem.source in stopped_sources(agent_id)):
                 yield agent_id, problem
+
+    def _stopped_sources(self, agent_id: str) -> set[str]:
+        state = self.context.state or _NO_STATE
+        return {
+            entry.source
+            for entry in self._hosts.containers(agent_id).values()
+            if entry.unready_reason and not (entry.asleep or entry.times.sleep_after)
+            if (app := get_app(state, entry.app)) and app.sleep_after
+        }
 
     def _update(self, now: float) -> None:
         """Compare the labels with the shared state, and start the writes that are needed."""
