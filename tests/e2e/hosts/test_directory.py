@@ -3,10 +3,14 @@
 import json
 import subprocess
 import sys
+import threading
 from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import dataclass
+from http.server import BaseHTTPRequestHandler
 from pathlib import Path
+from socketserver import UnixStreamServer
+from tempfile import TemporaryDirectory
 from typing import Any
 
 import pytest
@@ -91,6 +95,27 @@ def test_a_file_cannot_delete_an_app_that_its_agent_has_not_registered(site: Sit
     site.write("pr-4", 'sleep-after = "15m"', "expire-after = 1")
     site.wait_for_problem("smartgw apps set pr-4 --expire-after")
     wait_until(lambda: site.times("pr-4") == (900, None, None))
+
+
+def test_an_app_on_a_unix_socket(site: Site) -> None:
+    class Handler(BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            self.send_response_only(204)
+            self.end_headers()
+
+    with TemporaryDirectory() as folder, UnixStreamServer(f"{folder}/s", Handler) as server:
+        threading.Thread(target=server.serve_forever, args=(0.05,)).start()
+        try:
+            (site.apps / "pr-6.toml").write_text(f'address = "unix:{folder}/s"')
+            wait_until(lambda: site.status("pr-6") == 204)
+        finally:
+            server.shutdown()
+
+
+def test_an_app_that_its_file_lets_expire_stays_away(site: Site) -> None:
+    site.write("pr-7", "expire-after = 2")
+    site.wait_for_problem("pr-7 was deleted and is not served")
+    assert site.status("pr-7") == 404
 
 
 def test_a_deleted_app_does_not_return_because_of_its_file(site: Site) -> None:

@@ -9,7 +9,7 @@ import time
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from functools import cache, partial
+from functools import partial
 from itertools import islice
 from typing import Final
 
@@ -96,10 +96,12 @@ class LabelsFeature(Feature):
 
     def _problems(self) -> Iterator[tuple[str, ContainerProblem]]:
         """Omit that a sleeping app is down. Its agent may not know that it sleeps."""
-        stopped_sources = cache(self._stopped_sources)
+        stopped: dict[str, set[str]] = {}
         for agent_id, problem in self._hosts.problems():
             is_down = problem.message.startswith(NO_RESPONSE)
-            if not (is_down and problem.source in stopped_sources(agent_id)):
+            if is_down and agent_id not in stopped:
+                stopped[agent_id] = self._stopped_sources(agent_id)
+            if not (is_down and problem.source in stopped[agent_id]):
                 yield agent_id, problem
 
     def _stopped_sources(self, agent_id: str) -> set[str]:

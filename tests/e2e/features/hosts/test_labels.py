@@ -10,12 +10,13 @@ import pytest
 
 from smartgw.cli.main import main
 from smartgw.features.apps.records import REGISTERED_BY
-from smartgw_hosts.containers.model import LabelProblem
+from smartgw_hosts.containers.model import Container, LabelProblem
 from smartgw_hosts.ownership.clusters import owner
 from tests.support.apps.upstreams import Upstream, serve
 from tests.support.clusters.federation import Federation
 from tests.support.gateways.gateway import BASE_DOMAIN, Gateway, wait_until
 from tests.support.hosts.container_agent import ScriptedAgent, container, join_token, scripted_agent
+from tests.support.processes.servers import free_port
 
 pytestmark = pytest.mark.smoke
 
@@ -114,6 +115,17 @@ def test_wrong_labels_are_reported_until_they_are_fixed(
         agent.publish(container("a", "blog", app, hostnames=("blog.example",)))
         wait_until(lambda: not agent.rejections)
         wait_until(lambda: not east.host_record("east-2")["label_problems"])
+
+
+def test_a_stopped_container_is_no_problem_if_its_app_sleeps(federation: Federation) -> None:
+    east = federation.gateways["east"]
+    assert east.internal("/api/v3/apps/nap", "PUT", {"sleep_after": 60})[0] == 201
+    stopped = [Container(app, app, ("127.0.0.1", free_port()), app) for app in ("nap", "nap-not")]
+    problems = [LabelProblem(each.source, "does not respond on port 1") for each in stopped]
+    with scripted_agent("east-20", east, token=join_token(east, apps=["nap*"])) as agent:
+        agent.publish(*stopped, problems=problems)
+        wait_until(lambda: "nap-not: does not respond" in str(get(east, "problems")))
+        assert "nap: does not respond" not in str(get(east, "problems"))
 
 
 def test_paths_have_their_own_containers_and_policies(
