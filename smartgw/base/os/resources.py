@@ -4,6 +4,7 @@ Source: Documentation/admin-guide/cgroup-v2.rst and cgroup-v1 in the Linux kerne
 """
 
 import os
+import re
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
@@ -12,6 +13,7 @@ _COMPILE_BYTES: Final = 850 << 20
 """The build needs about 450 MiB. The kernel of a 1 GB machine leaves a little more than this."""
 _NO_LIMIT: Final = 1 << 50
 """Without a memory limit, cgroup v1 reports a number above this."""
+_SIZE: Final = re.compile(r"^(\w+):? +(\d+)( kB)?$", re.MULTILINE)
 
 
 def cores(root: Path = Path("/")) -> float:
@@ -28,6 +30,30 @@ def memory(root: Path = Path("/")) -> int:
     """Return the usable memory in bytes, including what is in use."""
     installed = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
     return min([installed, *memory_limits(root)])
+
+
+def available_memory(pid: int, root: Path = Path("/")) -> int:
+    """Return the bytes that a new child of a process could get. Raises KeyError if unknown."""
+    machine = read_sizes(root / "proc/meminfo")
+    amounts = [machine["MemAvailable"] + machine["SwapFree"]]
+    for group in _cgroups(root, "memory", str(pid)):
+        limits = _numbers(group, "memory.max", "memory.limit_in_bytes")
+        match limits + _numbers(group, "memory.current", "memory.usage_in_bytes"):
+            case [limit, used]:
+                sizes = read_sizes(group / "memory.stat")
+                # The kernel drops cached files before it runs out. Version 1 names them `total_`.
+                cached = (
+                    sizes.get(f"total_{name}", sizes.get(name, 0))
+                    for name in ("active_file", "inactive_file", "slab_reclaimable")
+                )
+                amounts.append(max(0, limit - used + sum(cached)))
+    return min(amounts)
+
+
+def read_sizes(path: Path) -> dict[str, int]:
+    """Return the bytes by name in a file like `/proc/meminfo`, or nothing if it is unreadable."""
+    lines = _SIZE.findall(_read(path))
+    return {name: int(number) * (1_024 if unit else 1) for name, number, unit in lines}
 
 
 def has_memory_to_compile() -> bool:
@@ -56,12 +82,12 @@ def memory_statistics(limit: int, root: Path = Path("/")) -> Path | None:
     return None
 
 
-def _cgroups(root: Path, controller: str) -> Iterator[Path]:
+def _cgroups(root: Path, controller: str, process: str = "self") -> Iterator[Path]:
     """Yield the directories of the process's cgroup and its ancestors.
 
     Some may not exist, because a container sees its own cgroup at the mount point.
     """
-    for line in _read(root / "proc/self/cgroup").splitlines():
+    for line in _read(root / "proc" / process / "cgroup").splitlines():
         _, controllers, path = line.split(":", 2)
         if not controllers or controller in controllers.split(","):
             group = Path(path.lstrip("/"))

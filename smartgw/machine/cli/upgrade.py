@@ -17,13 +17,15 @@ from smartgw.machine.supervisor import systemd
 from smartgw.machine.supervisor.main import load_machine
 from smartgw.machine.supervisor.start import explain_missing_gateway, wait_until_ready
 from smartgw.machine.supervisor.upgrade import UpgradeRequest
+from smartgw.machine.upgrade_memory import check_memory
 from smartgw_hosts.shell import shell
-lazy from smartgw_hosts.version import own_release
+from smartgw_hosts.version import own_release
 
 EXAMPLES = """\
 `./install` runs this command for you when it installs a new version. The connections are handed
 over to a new gateway once it is ready; otherwise the running version keeps serving. The supervisor
-is upgraded next, and restarts NATS and Valkey if their binaries have changed.
+is upgraded next, and restarts NATS and Valkey if their binaries have changed. Two gateways
+run during the handover, so the command refuses to start one that would not fit in memory.
 
 Run the command yourself to apply the settings in smartgw.toml that need a restart. If
 smartgw.service is stopped or failing, it is started with this version.
@@ -33,6 +35,8 @@ examples:
   smartgw upgrade --dir /srv/smartgw
 """
 _TIMEOUT: Final = 600.0
+_WITH_UNIT: Final = "run `systemctl stop smartgw`, and repeat this command"
+_WITHOUT_UNIT: Final = "stop the supervisor, repeat the installation, and run `smartgw run`"
 
 
 def run(args: argparse.Namespace) -> int:
@@ -55,6 +59,7 @@ def run(args: argparse.Namespace) -> int:
                 f"{machine.id} is {machine.state}; wait until it has finished, or run: "
                 f"{shell(t'smartgw gateways remove {machine.id}')}"
             )
+    check_memory(before.pid, _WITH_UNIT if has_unit else _WITHOUT_UNIT)
     request = UpgradeRequest(id=secrets.token_hex(8), python=sys.executable)
     request.send(directory)
     with progress.waiting("upgrading ..."):

@@ -155,6 +155,22 @@ def test_no_setting_is_missing_until_init_has_stored_the_settings(tmp_path: Path
         assert "acme.directories" in missing_settings()[0]
 
 
+def test_an_upgrade_that_would_not_fit_changes_nothing(machine: InstalledMachine) -> None:
+    code = (
+        "from smartgw.__main__ import main\n"
+        "from smartgw.base.os import resources\n"
+        "resources.available_memory = lambda *_: 50 << 20\n"
+        "raise SystemExit(main())\n"
+    )
+    before = _gateway(machine), _status(machine).upgrade
+    upgrade = [sys.executable, "-c", code, "upgrade", "--dir", str(machine.directory.root)]
+    result = subprocess.run(upgrade, capture_output=True, text=True, timeout=120, check=False)
+    assert result.returncode == 1
+    assert "only 50 MiB are available" in result.stderr
+    assert not machine.directory.upgrade_request.exists()
+    assert (_gateway(machine), _status(machine).upgrade) == before
+
+
 def test_a_second_supervisor_is_refused(machine: InstalledMachine) -> None:
     code, _, errors = machine.run("run")
     assert (code, "already running" in errors) == (1, True)
