@@ -7,7 +7,7 @@ Other counters expire within minutes and are not copied. The format of a budget 
 import asyncio
 from typing import Final, cast
 
-from smartgw.proxy.limits.redis_client import RedisClient
+lazy from smartgw.proxy.limits.redis_client import RedisClient
 
 _PAGE_SECONDS: Final = 5.0
 

@@ -22,11 +22,11 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from smartgw.features.gateways.addresses import bind_address
 from smartgw.features.gateways.local.directory import MachineDirectory
 from smartgw.features.gateways.records import Machine
-from smartgw.proxy.limits.redis_client import RedisClient, ReplyStream
-from smartgw.proxy.limits.redis_connection import StoreError
+from smartgw.proxy.limits.redis_connection import RedisConnection, StoreError
 from smartgw_hosts.servers import stop_listening
 from smartgw_hosts.tasks import cancel_and_wait, first_of
 lazy from smartgw.machine.supervisor.valkey.tls_listener import TlsListener
+lazy from smartgw.proxy.limits.redis_client import RedisClient
 
 CONNECT_SECONDS: Final = 2.0
 _SHUTDOWN_SECONDS: Final = 0.01
@@ -115,6 +115,11 @@ class Links:
         """Return a client for a machine's server, which verifies the machine on each connection."""
         return RedisClient(partial(self._dial, machine_id))
 
+    async def connect(self, machine_id: str) -> RedisConnection:
+        """Open a verified connection to a machine's server. Raises OSError."""
+        _, connection = await self._dial(machine_id, RedisConnection)
+        return connection
+
     async def close(self) -> None:
         self._closed = True
         await self._close_peer_listener()
@@ -123,9 +128,9 @@ class Links:
         await cancel_and_wait(*self._incoming, *self._outgoing)
         await asyncio.sleep(_SHUTDOWN_SECONDS)  # the event loop may be closed next
 
-    async def _dial(
-        self, machine_id: str, protocol: type[ReplyStream]
-    ) -> tuple[asyncio.Transport, ReplyStream]:
+    async def _dial[P: asyncio.Protocol](
+        self, machine_id: str, protocol: type[P]
+    ) -> tuple[asyncio.Transport, P]:
         loop = asyncio.get_running_loop()
         async with asyncio.timeout(CONNECT_SECONDS):
             if machine_id == self._machine_id:

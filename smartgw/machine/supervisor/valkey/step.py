@@ -3,7 +3,9 @@
 __lazy_modules__ = ()  # the relay's thread must not wait for the disk
 
 import asyncio
+import importlib
 import logging
+import re
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -18,8 +20,7 @@ from smartgw.machine.supervisor.valkey.budgets import copy_budgets
 from smartgw.machine.supervisor.valkey.election import Election, Server
 from smartgw.machine.supervisor.valkey.links import Links
 from smartgw.machine.supervisor.valkey.loop_thread import LoopThread
-from smartgw.proxy.limits.redis_client import RedisClient
-from smartgw.proxy.limits.redis_connection import StoreError
+from smartgw.proxy.limits.redis_connection import RedisConnection, StoreError
 from smartgw_hosts.tasks import Tasks, cancel_and_wait
 from smartgw_hosts.ticks import until_tick
 
@@ -30,6 +31,7 @@ COPY_SECONDS: Final = 5.0
 UNRESPONSIVE_SECONDS: Final = 8.0
 """How long the local server may leave probes unanswered before the step fails."""
 _PROBE_TIMEOUT: Final = 1.0
+_INFO_NUMBER: Final = re.compile(rb"^(\w+):(\d{1,20})\r$", re.MULTILINE)
 _COPY_PAUSE_FACTOR: Final = 20
 """With very many keys, the pause between copies grows to this multiple of a copy's duration."""
 
@@ -67,6 +69,16 @@ def valkey_command(program: str, socket: Path, folder: Path, *, save_seconds: in
     return [program, *words, "--user", "default", *_ACCESS_RULES]
 
 
+def _start_time(info: object) -> int | None:
+    """Return when a server started, given its reply to INFO, or None if that does not say."""
+    found = _INFO_NUMBER.findall(info) if isinstance(info, bytes) else ()
+    match dict(found):
+        # Both fields come from one reading of the clock, so all machines get the same result.
+        case {b"server_time_usec": now, b"uptime_in_seconds": uptime}:
+            return int(now) // 1_000_000 - int(uptime)
+    return None
+
+
 class ValkeyStep:
     """Its progress is the ID of the machine whose Valkey the local gateway uses."""
 
@@ -89,13 +101,15 @@ class ValkeyStep:
         own = replace(machine.record, address=machine.bind_address)
         if self._follower is None:
             self._follower = PrimaryFollower(Links(directory, own.id), own.id, machine.keep_awake)
-        await self._follower.update(
-            [
-                own if other.id == own.id else other
-                for other in machine.membership.machines_in(own.cluster)
-                if other.state != "removed" or other.id == own.id
-            ]
-        )
+        machines = [
+            own if other.id == own.id else other
+            for other in machine.membership.machines_in(own.cluster)
+            if other.state != "removed" or other.id == own.id
+        ]
+        if len(machines) > 1:
+            # Only a failover needs this large package, and the relay's thread must not load it.
+            importlib.import_module("smartgw.proxy.limits.redis_client")
+        await self._follower.update(machines)
         if self._follower.local_silence > UNRESPONSIVE_SECONDS:
             raise TimeoutError(
                 "valkey-server is not responding. If its log says that it cannot load "
@@ -133,7 +147,7 @@ class PrimaryFollower:
         self._machines: Sequence[Machine] = ()
         self._election = Election()
         self._routed_to: Server | None = None
-        self._probe_clients: dict[str, RedisClient] = {}
+        self._probe_connections: dict[str, RedisConnection] = {}
         self._probing: asyncio.Task[None] | None = None
         self._copying = Tasks()
         self._thread = LoopThread("valkey")
@@ -160,16 +174,15 @@ class PrimaryFollower:
     async def _close(self) -> None:
         await cancel_and_wait(self._probing)
         await self._copying.stop()
-        for client in self._probe_clients.values():
-            await client.aclose()
+        for connection in self._probe_connections.values():
+            connection.close()
         await self._links.close()
 
     async def _follow(self) -> None:
         while True:
             ids = [machine.id for machine in self._machines]
-            for machine_id in self._probe_clients.keys() - ids:
-                await self._probe_clients[machine_id].aclose()
-                del self._probe_clients[machine_id]
+            for machine_id in self._probe_connections.keys() - ids:
+                self._probe_connections.pop(machine_id).close()
             probes = dict(zip(ids, await asyncio.gather(*map(self._probe, ids)), strict=True))
             now = time.monotonic()
             if probes.get(self._machine_id) is not None:
@@ -188,15 +201,17 @@ class PrimaryFollower:
 
     async def _probe(self, machine_id: str) -> int | None:
         """Return when a machine's server started, or None if it does not respond."""
-        if machine_id not in self._probe_clients:
-            self._probe_clients[machine_id] = self._links.client(machine_id)
+        connection = self._probe_connections.get(machine_id)
         try:
             async with asyncio.timeout(_PROBE_TIMEOUT):
-                fields = await self._probe_clients[machine_id].info("server")
-        except TimeoutError, StoreError:
+                if connection is None or connection.lost is not None:
+                    connection = await self._links.connect(machine_id)
+                    self._probe_connections[machine_id] = connection
+                return _start_time(await connection.call("INFO", "server"))
+        except OSError, StoreError:
+            if connection is not None:
+                connection.close()
             return None
-        # Both fields come from one reading of the clock, so all machines get the same result.
-        return int(fields["server_time_usec"]) // 1_000_000 - int(fields["uptime_in_seconds"])
 
     async def _switch_to(self, primary: Server) -> None:
         # A switch that fails halfway must be followed by another, even to the previous server.
