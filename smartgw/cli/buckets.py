@@ -4,8 +4,8 @@ import argparse
 import json
 import sys
 from contextlib import closing, suppress
+from http.client import HTTPConnection, HTTPException
 from urllib.parse import urlsplit
-lazy from http.client import HTTPConnection, HTTPException
 
 from smartgw.cli.backup import CONFIG_OPTIONS, config_path, load_settings, with_nats
 from smartgw.client.output import print_result, report

@@ -8,11 +8,13 @@ import logging
 import os
 import signal
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 lazy import uvloop
 
+from smartgw import features
+from smartgw.base import lazy_imports
 from smartgw.base.os import notify
 from smartgw.base.os.process_list import set_command_line
 from smartgw.cli.worker import run_worker
@@ -69,7 +71,8 @@ def run(args: argparse.Namespace) -> int:
     use_one_arena()  # before logging starts the first thread
     raise_open_file_limit()
     try:
-        launcher = _fork_workers(settings.processes.workers, as_json=args.json)
+        launcher = _fork_workers(settings, as_json=args.json)
+        lazy_imports.install()  # only now, because a worker must not stop for an import
         log_to_stderr(settings.log.level, as_json=args.json, background=True)
         inherited_sockets = activated_sockets(os.environ, os.getpid())
         uvloop.run(
@@ -90,9 +93,9 @@ def run(args: argparse.Namespace) -> int:
     return 0
 
 
-def _fork_workers(count: int, *, as_json: bool) -> ProcessLauncher:
+def _fork_workers(settings: Settings, *, as_json: bool) -> ProcessLauncher:
     """Fork the workers once their own modules are loaded, and before the control plane's are."""
-    for module in ("uvloop", "smartgw.proxy.worker.main"):
+    for module in _worker_modules(settings):
         importlib.import_module(module)
     parent = os.getpid()
 
@@ -101,8 +104,18 @@ def _fork_workers(count: int, *, as_json: bool) -> ProcessLauncher:
         return run_worker(parent, as_json=as_json)
 
     launcher = ProcessLauncher(as_json=as_json)
-    launcher.fork(count, run_fork)
+    launcher.fork(settings.processes.workers, run_fork)
     return launcher
+
+
+def _worker_modules(settings: Settings) -> Iterator[str]:
+    """Yield what every process would otherwise load into memory of its own."""
+    yield "uvloop"
+    yield "smartgw.proxy.worker.main"
+    for path in sorted(Path(features.__path__[0]).glob("*/data/extension.py")):
+        yield f"{features.__name__}.{path.parts[-3]}.data.extension"
+    if settings.listen.https:
+        yield "smartgw.features.certificates.data.store"
 
 
 async def _serve(

@@ -16,17 +16,17 @@ from smartgw.client.errors import CommandError
 from smartgw.client.output import print_result
 from smartgw.client.parser import Command, argument, argument_type, check_cluster
 from smartgw.client.process import cancel_on_signal, log_to_stderr
+from smartgw.kubernetes import controller
 from smartgw.kubernetes.admin_client import AdminClient, Unavailable
+from smartgw.kubernetes.applier import Applier
+from smartgw.kubernetes.connection import connect_pinned, require_tls
+from smartgw.kubernetes.controller import Options
+from smartgw.kubernetes.ingress_classes import read_classes
+from smartgw.kubernetes.model import TranslationSettings
+from smartgw_hosts.containers.kubernetes.client import Client
+from smartgw_hosts.containers.kubernetes.credentials import CredentialsError, load_credentials
+from smartgw_hosts.containers.kubernetes.namespaces import Namespaces
 from smartgw_hosts.protocol.ids import check_id, safe_repr
-lazy from smartgw.kubernetes import controller
-lazy from smartgw.kubernetes.applier import Applier
-lazy from smartgw.kubernetes.connection import connect_pinned, require_tls
-lazy from smartgw.kubernetes.controller import Options
-lazy from smartgw.kubernetes.ingress_classes import read_classes
-lazy from smartgw.kubernetes.model import TranslationSettings
-lazy from smartgw_hosts.containers.kubernetes.client import Client
-lazy from smartgw_hosts.containers.kubernetes.credentials import CredentialsError, load_credentials
-lazy from smartgw_hosts.containers.kubernetes.namespaces import Namespaces
 
 _LABEL: Final = r"[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?"
 
