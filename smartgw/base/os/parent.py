@@ -1,5 +1,7 @@
 """Terminates a child process when its parent dies."""
 
+__lazy_modules__ = ()  # nothing may be imported between fork and exec
+
 import ctypes
 import os
 import signal

@@ -1,5 +1,7 @@
 """Switches a supervisor that root starts without systemd to the service user."""
 
+__lazy_modules__ = ()  # nothing may be imported between fork and exec
+
 import ctypes
 import os
 import pwd

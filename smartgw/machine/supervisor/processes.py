@@ -1,5 +1,7 @@
 """Child processes that are restarted when they exit, and their log files."""
 
+__lazy_modules__ = ()  # nothing may be imported between fork and exec
+
 import asyncio
 import hashlib
 import logging
