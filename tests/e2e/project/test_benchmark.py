@@ -59,8 +59,8 @@ def test_every_process_of_an_installation_is_measured(machines: int) -> None:
         wait_until(lambda: measured_programs(running)["valkey-server"] == machines)
         programs = measured_programs(running)
         assert programs["nats-server"] == machines
-        # Each machine also has a supervisor and a gateway, and there is one host.
-        assert programs.total() >= 4 * machines + 1
+        # Each machine also has a supervisor, a control process and a worker, and there is one host.
+        assert programs.total() >= 5 * machines + 1
         host = Path(f"/proc/{running.pid}")
         assert "\0host\0" in (host / "cmdline").read_text()
         assert f"{native.VARIABLE}=off" not in (host / "environ").read_text().split("\0")

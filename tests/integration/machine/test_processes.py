@@ -368,12 +368,13 @@ def test_the_unit_is_valid(tmp_path: Path, root: str) -> None:
 
 
 @pytest.mark.needs("systemd-analyze")
-def test_the_units_allow_the_system_call_that_starts_a_worker(tmp_path: Path) -> None:
+def test_the_units_allow_the_system_calls_that_a_gateway_needs(tmp_path: Path) -> None:
     """uvloop 0.24 calls setuid() in every child process that inherits a socket."""
     unit = tmp_path / systemd.UNIT
     unit.write_text(systemd.render_unit(MachineDirectory(tmp_path), "/bin/python", []))
     for path in (unit, REPO / "infra/systemd/smartgw@.service"):
         assert allowed_syscalls(path) & {"setuid", "chroot"} == {"setuid"}
+        assert "setpriority" in allowed_syscalls(path)
 
 
 def test_the_unit_is_as_confined_as_the_hand_made_unit() -> None:
@@ -387,6 +388,7 @@ def test_the_unit_is_as_confined_as_the_hand_made_unit() -> None:
         "ProtectHome=yes",  # tmpfs, so that the environment can be mounted
         "RestrictAddressFamilies=AF_INET AF_INET6 AF_UNIX",  # NATS needs netlink
         "SystemCallFilter=~@privileged @resources",  # the build lowers its priority
+        "SystemCallFilter=setpriority",  # part of @resources
         "UMask=0027",  # stricter
     }
 

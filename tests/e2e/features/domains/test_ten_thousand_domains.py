@@ -139,14 +139,15 @@ def phase(platform: Platform, name: str) -> Iterator[None]:
     started_at = time.monotonic()
     before = background_work(platform)
     pid = gateway_pid()
-    cpu_before = {pid: proc.cpu_seconds([pid])}
+    cpu_before = {pid: proc.cpu_seconds(proc.tree(pid))}
     yield
     work = background_work(platform) - before
     seconds = time.monotonic() - started_at
     pid = gateway_pid()
+    cpu = proc.cpu_seconds(proc.tree(pid)) - cpu_before.get(pid, 0)
     print(
-        f"{name}: {seconds:.1f} s, CPU {proc.cpu_seconds([pid]) - cpu_before.get(pid, 0):.1f} s,"
-        f" RSS {proc.memory(pid, descendants=False).rss:.0f} MiB, load {os.getloadavg()[0]:.1f},"
+        f"{name}: {seconds:.1f} s, CPU {cpu:.1f} s,"
+        f" RSS {proc.memory(pid).rss:.0f} MiB, load {os.getloadavg()[0]:.1f},"
         f" loop lag {metric(platform, 'event_loop_lag_seconds'):.3f} s"
         f" (maximum {metric(platform, 'event_loop_lag_max_seconds'):.3f} s), {dict(work)}"
     )
@@ -159,12 +160,12 @@ def print_latencies(platform: Platform, repeats: int = 9) -> None:
     pid = gateway_pid()
     for path in PATHS:
         milliseconds = []
-        cpu_before = proc.cpu_seconds([pid])
+        cpu_before = proc.cpu_seconds(proc.tree(pid))
         for _ in range(repeats):
             started_at = time.monotonic()
             size = len(get(platform, path))
             milliseconds.append(1000 * (time.monotonic() - started_at))
-        cpu = 1000 * (proc.cpu_seconds([pid]) - cpu_before) / repeats
+        cpu = 1000 * (proc.cpu_seconds(proc.tree(pid)) - cpu_before) / repeats
         print(
             f"  {path}: median {statistics.median(milliseconds):.0f} ms,"
             f" maximum {max(milliseconds):.0f} ms, CPU {cpu:.0f} ms, {size:,} bytes"
