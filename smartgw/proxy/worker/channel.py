@@ -128,7 +128,7 @@ class WorkerReport(NamedTuple):
     fullness: Fullness | None = None
     failing_jobs: tuple[JobErrors, ...] = ()
     lag: float = 0.0
-    """The seconds by which the event loop has delayed this report, if it is a regular one."""
+    """The longest delay of the event loop since the last report, in seconds."""
 
 
 Message = (

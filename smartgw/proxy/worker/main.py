@@ -38,6 +38,7 @@ from smartgw_hosts.tasks import Tasks, failing_jobs
 from smartgw_hosts.ticks import until_tick
 
 REPORT_INTERVAL_SECONDS = 1.0
+_LAG_INTERVAL_SECONDS = 0.5
 PAUSE_SECONDS = 0.001
 """Pause between parts of an app update, so that requests can be served."""
 
@@ -61,6 +62,7 @@ class Worker:
         # Bounded by a single read, because the channel is paused while messages are queued.
         self._messages: asyncio.Queue[Message] = asyncio.Queue()
         self._reported_filling = False
+        self._lag = 0.0
         self._tasks = Tasks()
         self._accept_task: asyncio.Task[None] | None = None
         self._deferred: dict[str, object] = {}
@@ -145,7 +147,10 @@ class Worker:
             settings, self._listeners, process, control=self._channel, api=message.api
         )
         self._plane.start()
-        self._tasks.supervise(partial(self._report_regularly, self._plane), name="reports")
+        self._tasks.every(
+            REPORT_INTERVAL_SECONDS, partial(self._report, self._plane), name="reports"
+        )
+        self._tasks.supervise(partial(self._measure_lag, self._plane), name="event loop lag")
 
     def _start_deferred(self, plane: LocalDataPlane) -> None:
         if self._deferred_task is None:
@@ -183,16 +188,15 @@ class Worker:
         else:
             self._channel.send(Signal.STARTED)
 
-    async def _report_regularly(self, plane: LocalDataPlane) -> None:
-        lag = 0.0
+    async def _measure_lag(self, plane: LocalDataPlane) -> None:
         while True:
-            self._report(plane, lag if plane.listeners.server.accepting else 0.0)
             now = time.monotonic()
-            delay = until_tick(REPORT_INTERVAL_SECONDS, now)
+            delay = until_tick(_LAG_INTERVAL_SECONDS, now)
             await asyncio.sleep(delay)
-            lag = max(0.0, time.monotonic() - now - delay)
+            if plane.listeners.server.accepting:  # loading the first state delays nobody
+                self._lag = max(self._lag, time.monotonic() - now - delay)
 
-    def _report(self, plane: LocalDataPlane, lag: float = 0.0) -> None:
+    def _report(self, plane: LocalDataPlane) -> None:
         usage = resource.getrusage(resource.RUSAGE_SELF)
         self._reported_filling = plane.routes.table.filling
         report = WorkerReport(
@@ -206,6 +210,7 @@ class Worker:
             cpu=usage.ru_utime + usage.ru_stime,
             fullness=plane.listeners.server.overload.fullness(),
             failing_jobs=tuple(failing_jobs()),
-            lag=lag,
+            lag=self._lag,
         )
+        self._lag = 0.0
         self._channel.send(report)

@@ -16,6 +16,7 @@ from aiohttp import test_utils, web
 
 from tests.support.gateways.gateway import wait_until
 from tests.support.in_process.gateway import BASE_DOMAIN, InProcessGateway, gateway_with_https
+from tests.support.in_process.workers import worker_of
 from tests.support.state.state_stores import until
 
 READ = 6_000_000
@@ -151,7 +152,7 @@ def test_downloads_are_billed_as_delivered(tls: bool, tmp_path: Path) -> None:
             received = {
                 name: await asyncio.to_thread(download, address, name, tls=tls) for name in CLIENTS
             }
-            await until(lambda: not gateway.core.data_plane.counters().connections)
+            await until(lambda: not worker_of(gateway.core.data_plane).counters.connections)
             await gateway.core.monitor.flush()
             report = await gateway.ok("GET usage?group_by=app")
         billed = {row["app_id"]: row["bytes_sent"] for row in report["usage"]}

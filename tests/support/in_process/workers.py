@@ -20,7 +20,7 @@ from smartgw.transport.upstream.dialer import ChallengeFields
 
 
 class _GuestWorker(Worker):
-    """Leaves the logging and the garbage collector of the test process alone."""
+    """Leaves alone what it shares with the control plane: logging, garbage collection and jobs."""
 
     def _configure(self, message: Configure) -> None:
         with (
@@ -28,6 +28,10 @@ class _GuestWorker(Worker):
             patch("smartgw.base.os.memory.tune_for_traffic"),
         ):
             super()._configure(message)
+
+    def _report(self, plane: LocalDataPlane) -> None:
+        with patch("smartgw.proxy.worker.main.failing_jobs", tuple):
+            super()._report(plane)
 
 
 class WorkerTask:

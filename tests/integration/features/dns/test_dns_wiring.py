@@ -21,12 +21,10 @@ from smartgw.base.permissions import TENANT_HEADER
 from smartgw.features.dns.feature import DnsFeature
 from smartgw.features.dns.settings import DnsConfig
 from smartgw.settings.values import split_host_port
-from smartgw.transport.exchange import Exchange
 from tests.support.api import issuer as issuing
 from tests.support.dns.resolvers import Resolver, respond_with_address, respond_with_loopback
 from tests.support.gateways.features import find_feature
 from tests.support.in_process.gateway import InProcessGateway, Response, in_process_gateway
-from tests.support.in_process.workers import worker_of
 from tests.support.processes.servers import WAIT_TIMEOUT, free_port
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
@@ -155,38 +153,12 @@ async def test_lookups_use_the_current_resolvers_and_ask_no_private_name_server(
 
 RESOLVE = "/api/v3/dns/resolve?name="
 MESSAGE = base64.urlsafe_b64encode(dns.message.make_query("a.example.org", "A", id=0).to_wire())
-COUNTERS = ("remaining", "reset", "ratelimit", "date")
 
 
-async def query_both_ways(
-    gateway: InProcessGateway, target: str, token: str, headers: dict[str, str]
-) -> tuple[bool, Response]:
-    """Check that a query gets the same response in the process as over the socket of workers.
-
-    Return whether it was answered in the process, and the response.
-    """
-    targets = worker_of(gateway.core.data_plane).proxy.targets
-    direct = targets.answer_directly
-    assert direct is not None
-    taken: list[bool] = []
-
-    def take(exchange: Exchange) -> bool:
-        taken.append(not taken and direct(exchange))
-        return taken[-1]
-
-    def steady_headers(response: Response) -> list[tuple[str, str]]:
-        fields = response.headers.items()
-        return sorted((k, "" if k.lower().endswith(COUNTERS) else v) for k, v in fields)
-
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(targets, "answer_directly", take)
-        headers = {"X-Request-Id": "r1", **headers}
-        first, second = [
-            await gateway.request(f"GET {target}", token=token, headers=headers) for _ in range(2)
-        ]
-    assert (first.status, first.body) == (second.status, second.body)
-    assert steady_headers(first) == steady_headers(second)
-    return taken[0], first
+async def get(
+    gateway: InProcessGateway, target: str, token: str, headers: dict[str, str] | None = None
+) -> Response:
+    return await gateway.request(f"GET {target}", token=token, headers=headers)
 
 
 @pytest.mark.parametrize(
@@ -212,11 +184,11 @@ async def query_both_ways(
         ("/dns-query?dns=AAAA", 400),
     ],
 )
-async def test_a_query_is_answered_alike_in_the_process_and_over_the_socket(
+async def test_a_query_is_answered_for_sessions_and_services(
     gateway: InProcessGateway, claims: dict[str, Any], target: str, status: int
 ) -> None:
-    is_direct, response = await query_both_ways(gateway, target, issuing.token(**claims), {})
-    assert (is_direct, response.status) == (True, status)
+    response = await get(gateway, target, issuing.token(**claims))
+    assert response.status == status
 
 
 @pytest.mark.parametrize(
@@ -229,12 +201,12 @@ async def test_a_query_is_answered_alike_in_the_process_and_over_the_socket(
         ({"role": "service", "tenants": ["default"]}, {TENANT_HEADER: "other"}, 403),
     ],
 )
-async def test_a_query_by_any_other_caller_is_left_to_the_api(
+async def test_a_query_needs_a_valid_token_over_https(
     gateway: InProcessGateway, claims: dict[str, Any], headers: dict[str, str], status: int
 ) -> None:
     token = issuing.token(**claims)
-    is_direct, response = await query_both_ways(gateway, f"{RESOLVE}a", token, headers)
-    assert (is_direct, response.status) == (False, status)
+    response = await get(gateway, f"{RESOLVE}a", token, headers)
+    assert response.status == status
 
 
 @pytest.mark.parametrize("scope", [{"permissions": ["domains"]}, {"apps": ["shop"]}], ids=str)
@@ -243,38 +215,36 @@ async def test_a_narrow_token_cannot_query(
 ) -> None:
     await gateway.ok("PUT apps/shop", {})
     created = await gateway.ok("POST tokens", {"name": f"only-{min(scope)}", **scope})
-    is_direct, response = await query_both_ways(gateway, f"{RESOLVE}a", created["token"], {})
-    assert (is_direct, response.status) == (False, 403)
+    response = await get(gateway, f"{RESOLVE}a", created["token"])
+    assert response.status == 403
 
 
 async def test_a_revoked_token_cannot_query(gateway: InProcessGateway) -> None:
     created = await gateway.ok("POST tokens", {"name": "revoked"})
-    query = partial(query_both_ways, gateway, f"{RESOLVE}a", created["token"], {})
-    is_direct, response = await query()
-    assert (is_direct, response.status) == (True, 200)
+    query = partial(get, gateway, f"{RESOLVE}a", created["token"])
+    response = await query()
+    assert response.status == 200
     await gateway.ok("DELETE tokens/revoked")
-    is_direct, response = await query()
-    assert (is_direct, response.status) == (False, 401)
+    response = await query()
+    assert response.status == 401
 
 
-async def test_a_stale_gateway_answers_no_query_in_the_process(
+async def test_a_stale_gateway_answers_no_query(
     gateway: InProcessGateway, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(gateway.core.credentials, "_stale_since", lambda: 1.0)
-    is_direct, response = await query_both_ways(
-        gateway, f"{RESOLVE}a", issuing.token("session"), {}
-    )
-    assert (is_direct, response.body["error"]["reason"]) == (False, "state_stale")
+    response = await get(gateway, f"{RESOLVE}a", issuing.token("session"))
+    assert response.body["error"]["reason"] == "state_stale"
 
 
-async def test_a_query_in_the_process_counts_toward_its_tenants_concurrent_requests(
+async def test_a_query_counts_toward_its_tenants_concurrent_requests(
     gateway: InProcessGateway,
 ) -> None:
     await gateway.ok("PUT tenants/busy", {"quotas": {"concurrent_requests": 1}})
     created = await gateway.ok("POST tokens", {"name": "busy", "tenant": "busy"})
-    query = partial(query_both_ways, gateway, f"{RESOLVE}a", created["token"], {})
+    query = partial(get, gateway, f"{RESOLVE}a", created["token"])
     with gateway.core.api.admission.request(frozenset(["busy"]), internal=False):
-        is_direct, response = await query()
-    assert (is_direct, response.status) == (True, 429)
-    is_direct, response = await query()
-    assert (is_direct, response.status) == (True, 200)
+        response = await query()
+    assert response.status == 429
+    response = await query()
+    assert response.status == 200
