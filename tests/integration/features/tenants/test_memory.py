@@ -24,7 +24,7 @@ ZONE = "$TTL 60\n@ SOA ns admin 1 60 60 60 60\n@ NS ns.example.net.\n"
 
 def make_gateways_small(monkeypatch):
     """Leave 16 MiB for the configuration. A low limit would make the test's process shed load."""
-    monkeypatch.setattr("smartgw.transport.memory_limit._IDLE_GATEWAY_BYTES", 1 << 50)
+    monkeypatch.setattr("smartgw.transport.memory_limit._IDLE_BYTES", 1 << 50)
 
 
 def long_rules(segments):
