@@ -120,6 +120,8 @@ def _summary(problems: Sequence[ListedProblem], summary: HealthSummary) -> Itera
             yield f"  ... and {more:,} more (smartgw apps lists all)"
     elif not lines or summary["state"] == "unknown":
         yield summary["message"]
+    if summary["state"] != "ok" and summary.get("turned_off"):
+        yield summary["turned_off"]
 
 
 def _show(selected: ApiEndpoint, args: argparse.Namespace) -> int:

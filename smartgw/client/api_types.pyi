@@ -17,7 +17,12 @@ type AccessLevel = Literal["public", "partly_public", "private", "internal"]
 
 class AccessView(TypedDict):
     level: AccessLevel
+    label: str
     message: str
+
+class ActionView(TypedDict):
+    name: Literal["add_host", "resume_app", "resume_tenant"]
+    target: str
 
 class Alive(TypedDict):
     status: Literal["alive"]
@@ -263,6 +268,7 @@ class CertificateResource(TypedDict):
     hostnames: list[str]
     app_id: str | None
     state: str
+    expiring: bool
     warning: str | None
     served_by: str | None
     actions: list[Literal["renew", "delete"]]
@@ -271,6 +277,7 @@ class CertificateResource(TypedDict):
     gateway: str | None
     failures: int
     reason: str | None
+    message: str | None
     since: str | None
     hint: str | None
     fingerprint: str | None
@@ -300,6 +307,7 @@ class ChangeDetail(TypedDict):
     before: Any
     after: Any
     truncated: bool
+    diff: NotRequired[list[RecordDiff] | None]
 
 class ChangeDetailList(TypedDict):
     changes: list[ChangeDetail]
@@ -330,6 +338,7 @@ class ChangedRecord(TypedDict):
     action: Literal["create", "replace", "delete"]
     before: NotRequired[Any]
     after: NotRequired[Any]
+    text: NotRequired[RecordText | None]
 
 class ChangedSetting(TypedDict):
     key: str
@@ -562,11 +571,13 @@ class Domain(TypedDict):
     domain: str
     app_id: str
     status: StatusView
+    advice: str | None
     ready_to_switch: bool
     labels: dict[str, str]
     state: ClaimState
     mapped: bool
     redirect_to: str | None
+    redirect_active: bool
     zone: str
     records: list[DomainRecord]
     target: str
@@ -823,6 +834,7 @@ class GatewayResource(TypedDict):
 class HealthSummary(TypedDict):
     state: Literal["ok", "problems", "impaired", "unknown"]
     message: str
+    turned_off: str
     healthy: bool
     problem_count: int
     app_count: int
@@ -1345,6 +1357,16 @@ class RecentRequestList(TypedDict):
     requests: list[RecentRequest]
     note: str | None
 
+class RecordDiff(TypedDict):
+    record: str
+    before: Any
+    after: Any
+    text: RecordText
+
+class RecordText(TypedDict):
+    before: str
+    after: str
+
 class RedisUse(TypedDict):
     kind: str
     servers: str
@@ -1377,14 +1399,10 @@ class RevokedHost(TypedDict):
 class RollbackOffer(TypedDict):
     possible: bool
     effect: NotRequired[str]
+    warnings: NotRequired[list[str]]
     needs_force: NotRequired[bool]
     needs_rollout: NotRequired[bool]
     reason: NotRequired[str]
-
-class RolloutDiff(TypedDict):
-    record: str
-    before: Any
-    after: Any
 
 class RolloutGateway(TypedDict):
     gateway: str
@@ -1402,6 +1420,7 @@ class RolloutSummary(TypedDict):
     id: str
     state: RolloutState
     undone_by: int | None
+    has_failed: bool
     has_edit: bool
     wave: int
     waves: int
@@ -1424,6 +1443,7 @@ class RolloutView(TypedDict):
     id: str
     state: RolloutState
     undone_by: int | None
+    has_failed: bool
     has_edit: bool
     wave: int
     waves: int
@@ -1445,7 +1465,7 @@ class RolloutView(TypedDict):
     gateways: list[RolloutGateway]
     hidden_gateways: int
     traffic: RolloutTraffic | None
-    diff: NotRequired[list[RolloutDiff] | None]
+    diff: NotRequired[list[RecordDiff] | None]
     dry_run: NotRequired[bool]
     warnings: NotRequired[list[WriteWarning]]
     acked: NotRequired[list[str]]
@@ -1594,9 +1614,12 @@ class StateDigest(TypedDict):
 class StatusView(TypedDict):
     live: bool
     state: LiveState
+    label: str
+    chosen: bool
     reason: Literal["ownership_pending", "ownership_incorrect", "ownership_failing", "ownership_lost", "domain_unmapped", "domain_paused", "domain_taken", "domain_expired", "domain_released", "removed", "no_address", "resolver_failed", "wrong_address", "stray_address", "unreachable", "cdn_redirect_loop", "cdn_strict", "cdn_origin_error", "cdn_host_header", "cdn_sni", "cdn_certificate", "certificate_pending", "certificate_missing", "certificate_expiring", "certificate_expired", "certificate_not_yet_valid", "certificate_unreadable", "certificate_untrusted", "tenant_suspended", "app_suspended", "app_retired", "app_internal", "app_moving", "not_registered", "rules_loading", "rules_unreadable", "policy_missing", "policy_rejected", "policy_unusable", "policy_bypassed", "wake_failed", "no_hosts", "no_hosts_in_owner", "app_unreachable", "app_unhealthy", "hosts_drained", "hosts_unreachable", "no_matching_hosts", "some_hosts_down", "owner_unreachable", "owner_unlisted", "hosts_unknown", "upstream_missing", "upstream_unreachable", "deployment_down", "fixed_error", "requests_failing", "url_failing", "probe_pending", "status_unknown"] | None
     message: str
     next_step: str | None
+    action: ActionView | None
     since: str
     reads_served_by: list[str]
 

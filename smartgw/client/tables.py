@@ -147,4 +147,10 @@ def status_cell(status: StatusView) -> str:
     """Return the state of an app or a hostname, followed by its reason if it has one."""
     if status["state"] == "read_only":
         return f"read-only from {', '.join(status['reads_served_by'])} ({status['reason']})"
-    return f"{status['state']} ({status['reason']})" if status["reason"] else status["state"]
+    word = state_word(status)
+    return f"{word} ({status['reason']})" if status["reason"] else word
+
+
+def state_word(status: StatusView) -> str:
+    """Return a state, or a word such as "paused" if somebody has chosen it."""
+    return status["label"].lower() if status.get("chosen") else status["state"]

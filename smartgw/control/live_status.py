@@ -6,10 +6,11 @@ from dataclasses import dataclass, field
 from enum import Enum, StrEnum, auto
 from functools import cached_property
 from itertools import chain
-from typing import Any, Final, Literal
+from typing import Any, Final, Literal, NamedTuple
 
 from pydantic import Field
 
+from smartgw.base.permissions import Permission, Permissions
 from smartgw.control.api.models import Model, Time
 from smartgw.control.api.responses import rfc3339
 from smartgw.routing.host_score import HostFault
@@ -54,17 +55,77 @@ class Wake(Enum):
     FAILED = auto()
 
 
+_CHOSEN: Final[Mapping[str | None, str]] = {
+    "app_retired": "Retired",
+    "app_suspended": "Suspended",
+    "domain_paused": "Paused",
+    "domain_released": "Removed",
+    "removed": "Removed",
+    "sleeping": "Sleeping",
+    "tenant_suspended": "Suspended",
+}
+"""The label of each reason or state that somebody has chosen."""
+
+ActionName = Literal["add_host", "resume_app", "resume_tenant"]
+
+
+def status_words(state: str, reason: str | None) -> dict[str, Any]:
+    """Return the fields `label` and `chosen` of a `StatusView`."""
+    chosen = _CHOSEN.get(reason or state)
+    return {"label": chosen or state.replace("_", "-").capitalize(), "chosen": bool(chosen)}
+
+
+class Reader(Enum):
+    """Who reads advice: a domain's owner, those who run an app, or those who run the gateways."""
+
+    DOMAIN_OWNER = auto()
+    TENANT = auto()
+    OPERATOR = auto()
+
+    @classmethod
+    def of(cls, permissions: Permissions, *, is_visitor: bool = False) -> Reader:
+        """Return who is behind a credential."""
+        if is_visitor or permissions.granted.isdisjoint((Permission.READ, Permission.WRITE)):
+            return cls.DOMAIN_OWNER
+        return cls.OPERATOR if permissions.can_access(None) else cls.TENANT
+
+
+class Action(NamedTuple):
+    """A next step that the API can take. `target` is the ID of an app or a tenant."""
+
+    name: ActionName
+    target: str
+    needs_operator: bool = False
+
+
+class ActionView(Model):
+    """A next step that a page can offer as a button."""
+
+    name: ActionName = Field(examples=["add_host"])
+    target: str = Field(examples=["shop"], description="The ID of the app or the tenant.")
+
+
 class StatusView(Model):
     """Whether visitors can reach an app or a hostname, and what to do if they cannot."""
 
     live: bool = Field(description="Whether a visitor's reads and writes reach the app.")
     state: LiveState = Field(examples=["down"])
+    label: str = Field(examples=["Down"], description="What to call the state on a page.")
+    chosen: bool = Field(
+        examples=[False],
+        description="Whether it is paused, suspended, retired, removed or sleeping, as opposed to "
+        "having failed.",
+    )
     reason: StatusReason | None = Field(
         examples=["certificate_expired"],
         description="The cause, or null if `state` is `live` or `sleeping`.",
     )
     message: str = Field(examples=["The certificate has expired."])
-    next_step: str | None = Field(examples=["Allow the CA in the domain's CAA records."])
+    next_step: str | None = Field(
+        examples=["Allow the CA in the domain's CAA records."],
+        description="What the caller can do, or for a custom domain, what its owner can do.",
+    )
+    action: ActionView | None = Field(examples=[None], description="What the caller can do.")
     since: Time = Field(
         description="When this gateway noticed the state. A restart of the gateway can reset it."
     )
@@ -86,10 +147,11 @@ class AvoidedHost(Model):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Status:
-    """The status of an app or a hostname. Tenants see all of it.
+    """The status of an app or a hostname. Tenants see all of it but the operator's advice.
 
     Attributes:
         reason: A stable code for the cause, or None if the state is `LIVE` or `SLEEPING`.
+        tenant_step, operator_step: Replace `next_step` for these readers.
         since: When the state began, in Unix seconds.
         standbys: The clusters that serve the reads of an app that is read-only.
         lost_cluster: The unreachable cluster that is the cause, if there is one.
@@ -100,6 +162,9 @@ class Status:
     reason: StatusReason | None = None
     message: str
     next_step: str | None = None
+    tenant_step: str | None = None
+    operator_step: str | None = None
+    action: Action | None = None
     since: float
     standbys: tuple[str, ...] = ()
     lost_cluster: str = ""
@@ -115,14 +180,28 @@ class Status:
         """Whether writes fail although they used to work, or should."""
         return self.state in (LiveState.DOWN, LiveState.READ_ONLY)
 
-    def view(self) -> dict[str, Any]:
+    def step_for(self, reader: Reader) -> str | None:
+        """Return the next step that a reader can take."""
+        steps = {Reader.TENANT: self.tenant_step, Reader.OPERATOR: self.operator_step}
+        return steps.get(reader) or self.next_step
+
+    def view(self, reader: Reader) -> dict[str, Any]:
         """Return the JSON values of a `StatusView`."""
+        words = status_words(self.state.value, self.reason)
+        is_pending = self.state is LiveState.PENDING and self.reason != "probe_pending"
+        if is_pending and self.is_ready_to_switch:
+            words["label"] = "Ready to switch"
+        action = None if reader is Reader.DOMAIN_OWNER else self.action
+        if action is not None and action.needs_operator and reader is not Reader.OPERATOR:
+            action = None
         return {
             "live": self.live,
             "state": self.state.value,
+            **words,
             "reason": self.reason,
             "message": self.message,
-            "next_step": self.next_step,
+            "next_step": self.step_for(reader),
+            "action": action and {"name": action.name, "target": action.target},
             "since": rfc3339(self.since),
             "reads_served_by": list(self.standbys) if self.state is LiveState.READ_ONLY else [],
         }

@@ -460,7 +460,8 @@ class Explanation:
                 "upstream": None,
                 "plugins": plugins,
             }
-            self._recorder.step("route", f"{route.name}, by match {number} of {len(route.matches)}")
+            which = f", by its condition {number}" if len(route.matches) > 1 else ""
+            self._recorder.step("route", f"{route.name}{which}")
             for name, value in route_match.variables.items():
                 self._recorder.step("variable", f"{{{name}}} is {value.decode(errors='replace')!r}")
             if route.splits_requests and len(route.to) > 1:

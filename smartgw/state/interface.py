@@ -240,9 +240,14 @@ class PastWrite:
 
 
 class ChangeRefused(Exception):
-    """A change was rejected. The error response includes `status`, `reason` and `extra_fields`."""
+    """A change was rejected. The error response includes `status`, `reason` and `extra_fields`.
+
+    Attributes:
+        operator_message: If set, what the operator reads instead of the message.
+    """
 
     status = 409
+    operator_message = ""
 
     def __init__(
         self, reason: str, message: str, extra_fields: Mapping[str, object] | None = None

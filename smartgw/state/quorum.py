@@ -32,5 +32,5 @@ TOO_FEW_SERVERS: Final = LostQuorum(
 """For a gateway that does not know which machines are down, as in a manual setup."""
 FOR_TENANTS: Final = LostQuorum(
     why="too few of the installation's machines are connected",
-    next="Wait for the machines to return, or ask the operator to take over.",
+    next="Wait for the machines to return, and contact support if this lasts.",
 )

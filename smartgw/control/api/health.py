@@ -141,6 +141,11 @@ class HealthSummary(Model):
         description="`impaired` if no problem needs attention yet, but an app is not live."
     )
     message: str = Field(examples=["Nothing is wrong."])
+    turned_off: str = Field(
+        examples=[""],
+        description="How many apps and domains are suspended, paused or sleeping, in words. If "
+        "`state` is `ok`, `message` includes it.",
+    )
     healthy: bool = Field(
         description="Whether no problem is critical. An app may be down for 10 seconds before that "
         "counts, as when it restarts. For operators, `healthy` in the list of "

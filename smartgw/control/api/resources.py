@@ -84,6 +84,8 @@ class Records:
         kind: The key prefix of the record kind.
         name: The noun used in errors and the audit log.
         shown: Returns a record's JSON representation.
+        observed: Returns the fields that depend on the caller or on more than the record, such as
+            a status. Responses have them, and the audit log does not.
         with_etag: Whether to add the `etag` field to that JSON.
         exists: Returns False for a stored record that a write treats as absent, for
             `If-None-Match: *` and for status 201.
@@ -96,6 +98,7 @@ class Records:
         name: str,
         shown: RecordSerializer,
         *,
+        observed: Callable[[ApiRequest, Any], Mapping[str, Any]] = lambda *_: {},
         with_etag: bool = True,
         exists: Callable[[Any], bool] = lambda _: True,
     ) -> None:
@@ -103,6 +106,7 @@ class Records:
         self._kind = kind
         self._name = name
         self._shown = shown
+        self._observed = observed
         self._with_etag = with_etag
         self._exists = exists
         self._sorted = SortedKeys(lambda key: key.startswith(f"{kind}."))
@@ -114,6 +118,9 @@ class Records:
             **({"etag": etag_of(stored)} if self._with_etag else {}),
             "updated_at": updated_at(stored),
         }
+
+    def _json_for(self, call: ApiRequest, state: ConfigState, stored: Stored) -> dict[str, Any]:
+        return {**self.json(state, stored), **self._observed(call, stored.record)}
 
     def read(self, call: ApiRequest, key: str, subject: str, *, cacheable: bool = True) -> Reply:
         """Return the record under a key, or 304 if the caller has the current version.
@@ -131,7 +138,7 @@ class Records:
         fields = self._age(store)
         if cacheable and call.conditions.excludes(etag):
             return Reply(body=None, status=304, etag=etag, headers=fields)
-        return Reply(self.json(store.state, stored), 200, etag, fields)
+        return Reply(self._json_for(call, store.state, stored), 200, etag, fields)
 
     def page(
         self,
@@ -173,7 +180,7 @@ class Records:
         has_more = len(listed) > limit
         page = filter(None, map(state.stored, listed[:limit]))
         body = {
-            members: [self.json(state, stored) for stored in page],
+            members: [self._json_for(call, state, stored) for stored in page],
             "next_cursor": listed[limit - 1].removeprefix(f"{self._kind}.") if has_more else None,
             "age_seconds": round(store.age or 0.0, 3),
             **counted,
@@ -226,7 +233,7 @@ class Records:
             before = _readable(current)
             if before is not None and before.record == record:
                 call.intent.note_unchanged(store.state, (key,))
-                return self._write_reply(store, before, 200)
+                return self._write_reply(call, store, before, 200)
             try:
                 after = await _write(
                     store, record, 0 if current is None else current.revision, call.intent
@@ -246,7 +253,7 @@ class Records:
                 after=after,
             )
             existed = before is not None and self._exists(before.record)
-            return self._write_reply(store, after, 200 if existed else 201)
+            return self._write_reply(call, store, after, 200 if existed else 201)
         raise conflict_error()
 
     async def delete(
@@ -344,8 +351,10 @@ class Records:
             raise StateUnavailable(_STATE_NOT_LOADED)
         return store
 
-    def _write_reply(self, store: StateStore, stored: Stored, status: int) -> Reply:
-        return Reply(self.json(store.state, stored), status, etag_of(stored))
+    def _write_reply(
+        self, call: ApiRequest, store: StateStore, stored: Stored, status: int
+    ) -> Reply:
+        return Reply(self._json_for(call, store.state, stored), status, etag_of(stored))
 
     async def _write_audit(
         self,
@@ -362,9 +371,6 @@ class Records:
             old = self.json(state, before)
         elif before is not None:
             old = {"unreadable": before.reason}
-        for shown in filter(None, (old, new)):
-            for name in ("status", "created_at"):
-                shown.pop(name, None)  # observed, and not part of the change
         await self._context.audit.record(call, action, subject, old, new)
 
     def _unknown(self, subject: str, found: Skipped | None = None) -> ApiError:

@@ -227,12 +227,27 @@ async def handle_errors(request: web.Request, handler: Handler) -> web.StreamRes
         else secrets.token_hex(16)
     )
     request[REQUEST_ID] = request_id
-    response = await catch_errors(handler(request), request_id, request.method, request.path)
+    response = await catch_errors(
+        _for_caller(request, handler), request_id, request.method, request.path
+    )
     add_standard_headers(response.headers, request, internal=request.app.get(IS_INTERNAL, False))
     for line in rate_limit_lines(request):
         name, _, value = line.decode().partition(": ")
         response.headers[name] = value
     return response
+
+
+async def _for_caller(request: web.Request, handler: Handler) -> web.StreamResponse:
+    """Run a handler, and give the operator the fix for a refusal that a tenant has to ask for."""
+    try:
+        return await handler(request)
+    except ChangeRefused as error:
+        caller = request.get(CALLER)
+        if not (error.operator_message and caller and caller.permissions.can_access(None)):
+            raise
+        raise ApiError(
+            error.status, error.reason, error.operator_message, extra_fields=error.extra_fields
+        ) from None
 
 
 async def catch_errors[T](

@@ -23,6 +23,7 @@ class ImpairedApps:
         by_problem: For some tenants, the IDs of all their apps that fail, by problem ID.
         has_resumed_outage: Whether a critical outage has outlasted this gateway's restart. Its
             problem takes a few seconds to be listed again.
+        turned_off: Sentences that count what is suspended, paused or sleeping.
     """
 
     worst: Sequence[tuple[str, Mapping[str, Any]]] = ()
@@ -30,6 +31,7 @@ class ImpairedApps:
     is_complete: bool = False
     by_problem: Mapping[str, Sequence[str]] = field(default_factory=dict)
     has_resumed_outage: bool = False
+    turned_off: str = ""
 
 
 def is_healthy(problems: Sequence[SharedProblem], apps: ImpairedApps) -> bool:
@@ -63,11 +65,14 @@ def summarize(
         state, message = "unknown", f"The status is unknown, because {names} did not report."
     elif not apps.is_complete:
         state, message = "unknown", "The status is unknown until the gateway has checked all apps."
+    elif apps.turned_off:
+        state, message = "ok", f"{apps.turned_off} Nothing has failed."
     else:
         state, message = "ok", "Nothing is wrong."
     return {
         "state": state,
         "message": message,
+        "turned_off": apps.turned_off,
         "healthy": is_healthy(problems, apps),
         "problem_count": sum(
             item.problem.count for item in active if item.shown_under not in listed

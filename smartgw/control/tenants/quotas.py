@@ -65,8 +65,8 @@ QUOTAS: Final[Mapping[Quota, QuotaSpec]] = {
     Quota.BUDGET_GROUPS: QuotaSpec(100, "budget groups", "Delete a budget group"),
     Quota.DOMAINS: QuotaSpec(
         1_000,
-        "domain claims, including those released in the last 30 days",
-        "Delete an unused app together with its domains",
+        "custom domains, including those removed in the last 30 days",
+        "Remove a domain and wait for 30 days",
     ),
     Quota.SECRETS: QuotaSpec(1_000, "secrets", "Delete a secret"),
     Quota.POLICIES: QuotaSpec(100, "policies", "Delete a policy"),
@@ -134,13 +134,18 @@ QUOTAS: Final[Mapping[Quota, QuotaSpec]] = {
 }
 
 
-def exceeded_message(tenant: str, quota: Quota, *, limit: int, usage: int, needed: int) -> str:
+def exceeded_message(
+    tenant: str, quota: Quota, *, limit: int, usage: int, needed: int, for_operator: bool = False
+) -> str:
     """Return the error message for a request that would raise a tenant's usage to `needed`."""
     spec = QUOTAS[quota]
     option = t"--apps N" if quota is Quota.APPS else t"--quota {quota}=N"
+    higher = "ask support for a higher limit."
+    if for_operator:
+        higher = shell(t"raise the limit: smartgw tenants set {tenant} {option}")
     counts = "" if spec.counts == quota.replace("_", " ") else f" ({spec.counts})"
     return (
         f'Tenant "{tenant}" would exceed its quota "{quota}"{counts}: the limit is '
         f"{limit:,}, the usage is {usage:,}, and this request needs {needed:,} in total. "
-        f"{spec.fix}, or ask the operator to run: {shell(t'smartgw tenants set {tenant} {option}')}"
+        f"{spec.fix}, or {higher}"
     )

@@ -1,10 +1,11 @@
 """Refuses the changes of a tenant that is suspended or over a quota."""
 
+from functools import partial
+
 from smartgw.base.permissions import DEFAULT_TENANT
 from smartgw.control.tenants.quotas import QUOTAS, Quota, exceeded_message
 from smartgw.control.tenants.records import Tenant
 from smartgw.state.interface import ChangeRefused, Intent
-from smartgw_hosts.shell import shell
 
 
 class QuotaExceeded(ChangeRefused):
@@ -14,9 +15,13 @@ class QuotaExceeded(ChangeRefused):
 
     def __init__(self, tenant: Tenant, quota: Quota, *, usage: int, needed: int) -> None:
         limit = tenant.limit(quota)
+        message = partial(
+            exceeded_message, tenant.tenant, quota, limit=limit, usage=usage, needed=needed
+        )
+        self.operator_message = message(for_operator=True)
         super().__init__(
             "not_entitled",
-            exceeded_message(tenant.tenant, quota, limit=limit, usage=usage, needed=needed),
+            message(),
             {"tenant": tenant.tenant, "quota": quota, "limit": limit, "usage": usage},
         )
 
@@ -42,8 +47,8 @@ def enforced_quotas(tenant: Tenant, intent: Intent) -> set[Quota]:
 def suspension_message(tenant: str) -> str:
     """Return the error message for a write by a suspended tenant."""
     return (
-        f'Tenant "{tenant}" is suspended, so its tokens cannot make changes. Ask the operator to '
-        f"run: {shell(t'smartgw tenants resume {tenant}')}"
+        f'Tenant "{tenant}" is suspended, so its tokens cannot make changes. To have it '
+        "resumed, contact support."
     )
 
 

@@ -55,6 +55,10 @@ class AccessView(Model):
     """Who can reach an app from outside, according to its settings, rules and policies."""
 
     level: AccessLevel = Field(examples=["partly_public"])
+    label: str = Field(
+        examples=["Partly public"],
+        description="What to call the level on a page. An app that serves nobody is `Closed`.",
+    )
     message: str = Field(examples=["Route hooks has no guard."])
 
 
@@ -108,6 +112,10 @@ DEFAULT_ROUTE: Final = Route("(default)", (RouteMatch(PathPattern()),))
 """Rules without routes behave like this one route, which matches everything."""
 _UNGUARDED: Final = _Reach(AccessLevel.PUBLIC)
 _FIXED_ERROR: Final = _Reach(AccessLevel.PRIVATE, "a fixed error", is_final=True)
+_UNUSABLE_POLICY: Final = Access(
+    AccessLevel.PRIVATE, "It is not served, because a policy is unusable."
+)
+_ONLY_ERRORS: Final = Access(AccessLevel.PRIVATE, "Every request gets a fixed error.")
 _UNREADABLE: Final = _Reach(
     AccessLevel.PARTLY_PUBLIC, "this gateway cannot read the rules", is_final=True
 )
@@ -181,7 +189,9 @@ def access_view(state: ConfigState, app: App, others: Iterable[ConfigState]) -> 
         if version is not None and app_access(other, version).is_open:
             message = "Some requests are unguarded until a change or its rollout is complete."
             access = Access(AccessLevel.PARTLY_PUBLIC, message)
-    return {"level": access.level.value, "message": access.message}
+    is_closed = access in (_UNUSABLE_POLICY, _ONLY_ERRORS)
+    label = "Closed" if is_closed else access.level.replace("_", " ").capitalize()
+    return {"level": access.level.value, "label": label, "message": access.message}
 
 
 def app_access(state: ConfigState, app: App) -> Access:
@@ -239,11 +249,11 @@ def direct_access(state: ConfigState, app_id: str) -> Access:
         return _private(name for name, is_accepted in accepted.items() if is_accepted)
     routes = list(_reach_by_route(state, app_id))
     if not routes:
-        return Access(AccessLevel.PRIVATE, "It is not served, because a policy is unusable.")
+        return _UNUSABLE_POLICY
     # A route that only sends an error is neither a way in nor a guard of the other routes.
     routes = [(route, reach) for route, reach in routes if reach != _FIXED_ERROR]
     if not routes:
-        return Access(AccessLevel.PRIVATE, "Every request gets a fixed error.")
+        return _ONLY_ERRORS
     unguarded = {route.name for route, reach in routes if reach.level is AccessLevel.PUBLIC}
     if len(unguarded) == len(routes):
         return Access(AccessLevel.PUBLIC, "Anyone can reach it.")

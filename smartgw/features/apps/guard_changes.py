@@ -234,7 +234,9 @@ class _Comparison:
         changes = [GuardChange(message, needs_force=True) for message in losses[:_MAX_LOSSES]]
         for name, routes in sorted(self._widened.items()):
             where = "" if "" in routes else f" to route {name_some(routes)}"
-            message = f"the changed guard {name} of {self._subject} may admit more callers{where}"
+            message = (
+                f"the changed {_guard_noun(name)} of {self._subject} may admit more callers{where}"
+            )
             changes.append(GuardChange(message, needs_force=False))
         return changes
 
@@ -482,7 +484,7 @@ class _Comparison:
         requests = f"requests for route {guard.route} of {subject}"
         if fate is _Fate.OPENED:
             where = f" to route {guard.route}" if guard.route else ""
-            return f"the changed guard {guard.name} of {subject} admits anyone{where}"
+            return f"the changed {_guard_noun(guard.name)} of {subject} admits anyone{where}"
         loses = f"{requests} lose" if guard.route else f"{subject} loses"
         if fate is _Fate.REPLACED:
             return f"{loses} the guard {guard.name} for another one that may admit other callers"
@@ -531,3 +533,9 @@ def _longest_increasing(numbers: Sequence[int]) -> set[int]:
         found.add(last)
         last = previous[last]
     return found
+
+
+def _guard_noun(plugin: str) -> str:
+    """Name a guard for people who have set it up in a form, and have never seen its plugin."""
+    nouns = {"sign_in": "sign-in", "basic_auth": "password check", "ip_filter": "IP filter"}
+    return nouns.get(plugin, f"{plugin} plugin")

@@ -148,6 +148,16 @@ def restored_passwords(before: ConfigState, after: ConfigState, key: str) -> Ite
         yield from _passwords_in_secret(after, secret)
 
 
+def returning_people(before: ConfigState, after: ConfigState, key: str) -> Iterator[Effect]:
+    """Yield a warning if a rollback brings back a password, to which sessions are bound."""
+    if users := {name for name, _ in _passwords(after, key) - _passwords(before, key)}:
+        message = (
+            f"the earlier password of {name_some(users)} works again in {describe_key(key)}, and "
+            "so does any session that began with it; to prevent that, set a new password instead"
+        )
+        yield Effect(key, "exposed", message)
+
+
 def _passwords_in_secret(state: ConfigState, secret: Secret) -> Iterator[Effect]:
     """Yield a warning for each policy or rules document that uses a secret as a password.
 

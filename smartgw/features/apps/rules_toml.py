@@ -1,11 +1,18 @@
-"""Formats a rules document as TOML, in the layout that the documentation uses."""
+"""Formats rules and other records as TOML, in the layout that the documentation uses."""
 
 import json
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Final
 
+from pydantic import Field
+
+from smartgw.control.api.models import Model
+from smartgw.proxy.plugins.scrypt import MASK_PREFIX, mask_hashes
+
 _BARE_KEY: Final = re.compile("[A-Za-z0-9_-]+")
+_MASKED_HASH: Final = re.compile(rf'("{MASK_PREFIX}\w+",) ')
+"""Ends a line in a diff, so that the diff shows whose password has changed."""
 _MAX_LINE: Final = 100
 _MAX_DEPTH: Final = 100
 """Bounds the recursion. Deeper values, which only a Python plugin can have, stay JSON."""
@@ -56,3 +63,30 @@ def _value(value: object, path: _Path) -> str:
 
 def _key(name: str) -> str:
     return name if _BARE_KEY.fullmatch(name) else _value(name, ())
+
+
+class RecordText(Model):
+    """Two versions of a record as TOML, with a placeholder for each password hash."""
+
+    before: str = Field(examples=["limit = 600\n"], description="Empty if the record is new.")
+    after: str = Field(examples=["limit = 60\n"], description="Empty if the record is deleted.")
+
+
+def with_text(records: Iterable[Mapping[str, Any]]) -> list[dict[str, Any]]:
+    """Add `text`, a `RecordText`, to each record's JSON values `record`, `before` and `after`."""
+    sides = ("before", "after")
+    return [
+        {**item, "text": {side: _format_record(item["record"], item[side]) for side in sides}}
+        for item in records
+    ]
+
+
+def _format_record(path: str, value: object) -> str:
+    if not isinstance(value, dict):
+        text = "" if value is None else _value(value, ())
+    elif path.partition("/")[0] in ("rules", "plugins", "policies"):
+        text = format_rules(value)
+    else:
+        text = "".join(f"{line}\n" for line in _pairs(value, ()))
+    masked = mask_hashes(text.encode(errors="replace")).decode()
+    return _MASKED_HASH.sub(r"\1\n  ", masked)

@@ -40,7 +40,10 @@ _ABOUT_DOMAIN: Final[dict[str, str]] = {
     # ACME errors (RFC 8555 6.7). Only the CA knows which address or record it tried.
     "connection": "make sure that no firewall blocks port 80 for the CA",
     "dns": _CHECK_NAME_SERVERS,
-    "unauthorized": "the CA did not find the challenge response; its reason says where it looked",
+    "unauthorized": (
+        "make sure that the name leads only to the gateways, and that any CDN forwards "
+        "/.well-known/acme-challenge/ to them"
+    ),
     "rejectedIdentifier": "the CA does not issue for this name; use `smartgw certs upload`",
 }
 # The details of these may name gateways or ACME accounts, so tenants get only the code.
@@ -121,6 +124,38 @@ _OWNER_FIXES: Final[dict[str, str | None]] = {
     "limits": "wait for the next attempt, which is planned for when the CA allows it",
     "rateLimited": _CODE_ONLY["rateLimited"],
 }
+_CAUSES: Final = {
+    **dict.fromkeys(CDN_FIXES, "the CDN does not deliver the CA's requests"),
+    **dict.fromkeys(("resolver_failed", "no_answer", "dns"), "DNS lookups of the name fail"),
+    **dict.fromkeys(("limits", "rateLimited"), "the CA's rate limit has been reached"),
+    **dict.fromkeys(("dns_update", "dns_provider"), "the DNS challenge could not be published"),
+    "address_refused": "the name points to a private address",
+    "busy": "other orders have to finish first",
+    "caa": "the domain's CAA records do not allow this CA",
+    "connection": "the CA could not connect",
+    "covered": "another certificate covers the name",
+    "dns_wildcard": "a wildcard DNS record is missing",
+    "gateway_resolver": "the gateway cannot query DNS",
+    "http_answer": "another server answers on port 80",
+    "http_unreachable": "port 80 is unreachable",
+    "no_address": "the name has no address in DNS",
+    "no_challenge": "the gateways cannot prove control of the name to the CA",
+    "not_everywhere": "the name servers disagree",
+    "not_served": "the name is not served",
+    "off": "automatic certificates are turned off for custom domains",
+    "port_taken": "another server has port 80",
+    "rejectedIdentifier": "the CA has rejected the name",
+    "retired": "the app is suspended or retired",
+    "stray_address": "the name has an extra address that is not a gateway's",
+    "unauthorized": "the CA did not get the response to its challenge",
+    "unreachable": "no gateway answers at the name's addresses",
+    "wrong_address": "the name points to a different server",
+    "the CA cannot be reached": "the CA cannot be reached",
+    "the CA refused the request": "the CA refused the request",
+    INTERNAL_ERROR: "the last order ended with an internal error",
+    PAUSED: PAUSED,
+    _WITHHELD: "the last order failed",
+}
 _NOT_RETRIED: Final = ("off", "covered", "busy", "retired", "limits", "rateLimited")
 
 
@@ -144,6 +179,17 @@ def advise(reason: str, *, for_operator: bool = True) -> Advice:
         return Advice(reason, FIXES.get(code))
     visible = reason if code in _ABOUT_DOMAIN else failure_code(reason)
     return Advice(visible, _OWNER_FIXES.get(code, PLATFORM_FAULT))
+
+
+def describe_failure(reason: str) -> str:
+    """Return a reason as a sentence without its period, followed by what was observed."""
+    code = _code(reason)
+    cause, observed = _CAUSES.get(code), reason.removeprefix(code).removeprefix(":").strip()
+    if cause is None:
+        cause, observed = _CAUSES[_WITHHELD], reason
+    if observed and not observed.startswith("("):
+        observed = f"({observed})"
+    return f"{cause[0].upper()}{cause[1:]} {observed}".rstrip()
 
 
 def retry_command(name: str, reason: str) -> str | None:

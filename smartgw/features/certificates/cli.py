@@ -188,14 +188,14 @@ def _reason(certificate: CertificateResource) -> object:
         return "optional wildcard; needs a DNS provider or a delegated zone"
     if certificate["state"] == "untrusted":
         return (certificate["warning"] or "").partition(";")[0]
-    return certificate["reason"]
+    return certificate["reason"] or ("expires soon" if certificate.get("expiring") else None)
 
 
 def _detail_lines(certificate: CertificateResource) -> Iterator[str]:
     for label, value in (
         ("hostnames", ", ".join(certificate["hostnames"])),
         ("app", certificate["app_id"]),
-        ("state", certificate["state"]),
+        ("state", certificate["state"] + ", but expires soon" * certificate.get("expiring", False)),
         ("warning", certificate.get("warning")),
         ("source", certificate["source"]),
         ("served by", certificate.get("served_by")),

@@ -3,8 +3,8 @@
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-from smartgw.features.certificates.advice import advise, retry_command
-from smartgw.features.certificates.data.validity import Validity, format_time
+from smartgw.features.certificates.advice import advise, describe_failure, retry_command
+from smartgw.features.certificates.data.validity import NOTICE_SECONDS, Validity, format_time
 from smartgw.features.domains.hints import ASK_SUPPORT, PLATFORM_FAULT
 
 if TYPE_CHECKING:
@@ -34,6 +34,14 @@ class Coverage(Validity):
     failing_since: float = 0.0
     next_attempt: float = 0.0
 
+    @property
+    def expiring_at(self) -> float:
+        """When the certificate should have been replaced. A person needs a week for that."""
+        overdue = super().expiring_at
+        # Some other program renews a certificate that is too short-lived for a person.
+        is_manual = not self.managed and self.not_after - self.not_before > 3 * NOTICE_SECONDS
+        return min(overdue, self.not_after - NOTICE_SECONDS) if is_manual else overdue
+
     def advice(self, now: float, *, for_operator: bool) -> tuple[str, str]:
         """Return what to append to the sentence of `condition`, and the next step."""
         if not for_operator and (self.key_error or not self.managed):
@@ -44,7 +52,7 @@ class Coverage(Validity):
         if not self.managed:
             return "", "Upload a certificate for the name with `smartgw certs upload`."
         reason, fix = advise(self.error, for_operator=for_operator)
-        detail = f" (last order: {reason})" if reason else ""
+        detail = f". {describe_failure(reason)}" if reason else ""
         if reason and self.next_attempt > now:
             detail += f"; next attempt at {format_time(self.next_attempt)}"
         if not for_operator:

@@ -6,7 +6,7 @@ from typing import Any
 
 from smartgw.base.hostnames import is_wildcard
 from smartgw.features.certificates.data.records import certificate_key, hostname_from_key
-from smartgw.features.certificates.data.validity import Validity
+from smartgw.features.certificates.data.validity import NOTICE_SECONDS, Validity
 from smartgw.features.certificates.served import (
     ServedCertificates,
     is_supplied,
@@ -114,6 +114,11 @@ def _with_condition(fields: Mapping[str, Any], certificate: Certificate) -> Fiel
     state = fields["state"]
     if not _is_valid(certificate):
         return {**fields, "state": "ordering" if state == "ordering" else "missing"}
+    validity = Validity(not_before=certificate.not_before, not_after=certificate.not_after)
+    due = validity.expiring_at
+    if not fields.get("renew"):
+        due = min(due, certificate.not_after - NOTICE_SECONDS)
+    fields = {**fields, "expiring": time.time() >= due}
     if (trust := trust_in(certificate)) is None:
         return dict(fields)
     if trust.is_rejected and state != "unused":

@@ -14,9 +14,13 @@ from smartgw.features.changes.history import (
     MAX_CHANGES,
     READ_BATCH_SIZE,
     ChangeLog,
+    Content,
     annotated,
+    declared,
     past_change,
 )
+from smartgw.features.domains.lifecycle import ClaimState
+from smartgw.features.domains.records import DomainClaim
 from smartgw.features.rollouts.records import (
     HEAD_PIECE,
     Rollout,
@@ -74,6 +78,8 @@ async def _reconstruct(durable: StateStore, write: PastWrite) -> ReportedChange 
             records = {item.key: (item.before, item.after) for item in past}
     if write.is_in_history and not records:
         return None  # not every write has an entry, but those that can be rolled back do
+    if records and all(_is_check_result(*versions) for versions in records.values()):
+        return None
     cluster, _, gateway = write.by.gateway.partition("/")
     suffix = f" and {write.position - 1} more" if write.position > 1 else ""
     fields: dict[str, Any] = {
@@ -106,6 +112,13 @@ async def _reconstruct(durable: StateStore, write: PastWrite) -> ReportedChange 
     if write.value is None and not records:
         return change.model_copy(update={"summary": f"Deleted {change.subject}"})
     return change
+
+
+def _is_check_result(before: Content, after: Content) -> bool:
+    """Return whether a write is the result of a domain's check, which names who asked for it."""
+    if not (isinstance(before, DomainClaim) and isinstance(after, DomainClaim)):
+        return False
+    return declared(before) == declared(after) or after.state is ClaimState.EXPIRED or after.taken
 
 
 def _rollout_of(write: PastWrite) -> Rollout | None:

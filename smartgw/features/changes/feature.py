@@ -9,7 +9,6 @@ from smartgw.features.apps.going_back import CLOSED_RECORDS
 from smartgw.features.changes.api.apply import ApplyApi
 from smartgw.features.changes.api.deletions import Deletions
 from smartgw.features.changes.api.history import ChangesApi
-from smartgw.features.changes.api.rollback_offers import RollbackOffers
 from smartgw.features.changes.api.settings import SettingsApi
 from smartgw.features.changes.history import ChangeLog, annotated
 from smartgw.features.changes.problems import GUARDS_NOT_COMBINED
@@ -51,7 +50,7 @@ class ChangesFeature(Feature):
         feed.on_change.append(self.history.log.append)
         feed.on_local_change.append(self.history.save)
         self._apply = ApplyApi(context, deletions, dns.zones_api, domains, rollouts.api)
-        self._changes = ChangesApi(context, self.history, RollbackOffers(context, self._apply))
+        self._changes = ChangesApi(context, self.history, self._apply)
         rollouts.api.use_outcomes(self._changes)
 
     async def stop(self) -> None:

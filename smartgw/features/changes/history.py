@@ -23,8 +23,9 @@ from smartgw.features.apps.records import (
     app_key,
     rules_part_key,
 )
-from smartgw.features.changes.managers import is_inventory
+from smartgw.features.changes.managers import is_inventory, is_live
 from smartgw.features.changes.summaries import DESCRIBED_KINDS, summarize
+from smartgw.features.domains.records import DomainClaim
 from smartgw.features.domains.shared_target import SHARED_TARGETS
 from smartgw.features.hosts.former_hosts import lost_grant
 from smartgw.features.hosts.records import TOKENS
@@ -51,6 +52,16 @@ READ_BATCH_SIZE: Final = 16
 Content = Record | bytes | None
 """A record, a complete rules document, or None if the record does not exist."""
 ChangeStatus = Literal["applied", "in_progress", "aborted", "undone", "superseded"]
+
+
+def declared(content: Content) -> object:
+    """Return the user-declared part of a record. The gateway manages the rest of a claim."""
+    if isinstance(content, DomainClaim):
+        labels = {"labels": dict(content.labels)} if content.labels else {}
+        redirect = {"redirect_to": content.redirect_to} if content.redirect_to else {}
+        fields = {"app": content.app_id, "mapped": content.admits_visitors, **labels, **redirect}
+        return fields if is_live(content) else None
+    return content
 
 
 def annotated(
@@ -276,6 +287,13 @@ class PastRecord:
     before: Content
     after: Content
     time: float = 0.0
+
+
+async def past_size(store: StateStore, generation: int) -> int:
+    """Return how many records a past change wrote, or 0 if unknown. Raises StateUnavailable."""
+    revision = generation - store.state.generation_offset
+    last = await store.past_write(revision) if revision > 0 else None
+    return 0 if last is None else last.position
 
 
 async def past_change(durable: StateStore, generation: int) -> list[PastRecord] | None:

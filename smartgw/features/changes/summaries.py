@@ -261,7 +261,8 @@ def _people(plugins: list[dict[str, Any]]) -> dict[str, Any]:
     return {name: table[name] for table in users if isinstance(table, dict) for name in table}
 
 
-def _without_people(plugins: list[dict[str, Any]]) -> list[dict[str, Any]]:
+def without_people(plugins: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Return plugins that compare equal if only their users differ."""
     return [
         {
             name: {**item, "users": None} if isinstance(item, dict) else item
@@ -281,7 +282,7 @@ def _policy_edits(
         yield Clause("remove", f"{name_some(removed)} from {name}")
     if reset := [person for person in new.keys() & old.keys() if old[person] != new[person]]:
         yield Clause("reset", f"the password of {name_some(reset)} in {name}")
-    if _without_people(old_plugins) != _without_people(new_plugins):
+    if without_people(old_plugins) != without_people(new_plugins):
         yield Clause("change", f"the plugins of {name}")
 
 

@@ -20,6 +20,7 @@ from smartgw.client.errors import CommandError
 from smartgw.client.output import print_lines, print_result
 from smartgw.client.parser import Command, argument, key_value
 from smartgw.client.resource import Resource
+from smartgw.client.tables import state_word
 from smartgw.telemetry.status_reasons import AppReason, CertificateReason
 from smartgw_hosts.shell import shell
 
@@ -55,7 +56,7 @@ DOMAINS: Final[Resource[Domain]] = Resource(
     columns={
         "DOMAIN": "domain",
         "APP": "app_id",
-        "STATUS": lambda claim: claim["status"]["state"],
+        "STATUS": lambda claim: state_word(claim["status"]),
         "REASON": lambda claim: claim["status"]["reason"],
         "REDIRECT": "redirect_to",
         "SWITCH": lambda claim: "ready" if _awaits_dns(claim) else None,
@@ -115,7 +116,7 @@ def _inspect(api: ApiClient, args: argparse.Namespace, domain: str) -> Domain:
     if not args.json:
         print_lines(_status_lines(claim))
         if args.action == "show":
-            if claim["redirect_to"]:
+            if claim.get("redirect_active", claim["redirect_to"]):
                 print_lines([f"  Redirects to: {claim['redirect_to']}"])
             print_lines(f"  Label: {label}" for label in _labels(claim))
             print_lines(["", *_instructions([claim], show_all=True)])
@@ -346,16 +347,16 @@ def _record_lines(records: Sequence[DomainRecord]) -> Iterator[str]:
 
 def _status_lines(claim: Domain) -> Iterator[str]:
     status = claim["status"]
-    summary = f"{claim['domain']} is {status['state']}"
-    yield f"{summary}: {status['message']}" if status["reason"] else summary
-    if status["next_step"]:
-        yield f"  Next step: {status['next_step']}"
-    # The status is written for the domain's owner, so it has no commands.
+    summary = f"{claim['domain']} is {state_word(status)}"
+    has_news = status["reason"] or claim["redirect_to"]
+    yield f"{summary}: {status['message']}" if has_news else summary
+    if step := claim.get("advice") or status["next_step"]:
+        yield f"  Next step: {step}"
     domain, app = claim["domain"], claim["app_id"]
     if source := claim.get("movable_from"):
         move = shell(t"smartgw domains create {domain} --app {app} --from {source}")
         yield f"  App {source} serves the domain. To move it, run: {move}"
-    elif status["reason"] == "domain_paused":
+    elif status["reason"] == "domain_paused" and not claim["mapped"]:
         yield shell(t"  To serve it, run: smartgw domains resume {domain} --app {app}")
     elif status["reason"] in get_args(AppReason):
         yield shell(t"  For details, run: smartgw apps show {app}")

@@ -40,8 +40,9 @@ from smartgw.state.config_state import (
 )
 from smartgw.state.effects import Effect
 from smartgw.state.kinds import Kind, claims_of
-from smartgw.state.lookups import BY_APP, BY_LABEL
+from smartgw.state.lookups import BY_APP, BY_LABEL, Lookup
 
+_BY_REDIRECT: Final = Lookup()
 PROBERS: Final = "probers"
 MAX_CLUSTERS: Final = 64
 MAX_SEEN_CHARS: Final = 300
@@ -209,6 +210,13 @@ def _index_claim(draft: Draft, _key: str, old: Entry | None, new: Entry | None) 
             draft.mark_later(ROUTING, apps_under_wildcards, domain)
 
 
+def _redirect_effects(state: ConfigState, target: DomainClaim, outcome: str) -> Iterator[Effect]:
+    for claim in state.find(DomainClaim, _BY_REDIRECT, target.domain):
+        if claim.app_id == target.app_id and claim.served and not claim.paused:
+            message = f"{claim.domain} redirects to {target.domain}, so its visitors {outcome}"
+            yield Effect(domain_key(claim.domain, claim.app_id), "notice", message)
+
+
 def _claim_effects(before: ConfigState, after: ConfigState, key: str) -> Iterator[Effect]:
     old, new = before.get(key, DomainClaim), after.get(key, DomainClaim)
     if old is None or old.has_ended:
@@ -221,6 +229,9 @@ def _claim_effects(before: ConfigState, after: ConfigState, key: str) -> Iterato
         yield Effect(key, "removed", message, needs_force=True)
     elif old.served and (new is None or not new.served):
         yield Effect(key, "removed", f"app {old.app_id} is no longer served as {old.domain}")
+        yield from _redirect_effects(after, old, "will reach the app without a redirect")
+    elif old.served and new is not None and new.paused and not old.paused:
+        yield from _redirect_effects(after, old, "get an error too")
 
 
 def _keep_paused(back: GoingBack, key: str) -> Iterator[Kept]:
@@ -262,6 +273,7 @@ KINDS: Final = (
         lookups={
             BY_LABEL: lambda claim: [*map("=".join, claim.labels)],
             BY_APP: lambda claim: (claim.app_id,),
+            _BY_REDIRECT: lambda claim: (claim.redirect_to,) if claim.redirect_to else (),
         },
         listed=lambda _: True,
         quota="domains",

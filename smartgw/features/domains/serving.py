@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 from dataclasses import replace
 
+from smartgw.control.live_status import LiveState, Status
 from smartgw.features.apps.queries import name_holder
 from smartgw.features.domains.records import DomainClaim, get_claim
 from smartgw.routing.snapshot import MAX_REDIRECTS
@@ -29,6 +30,41 @@ def going_offline(claim: DomainClaim | None, mapped: bool | None) -> Effect | No
         "to serve it, set mapped = true"
     )
     return Effect(key_of(claim), "removed", text, needs_force=True)
+
+
+def redirect_target(state: ConfigState, claim: DomainClaim) -> str | None:
+    """Return where a domain's visitors are sent, as `Snapshot.diversion` decides it, or None."""
+    if claim.paused or not claim.served:
+        return None
+    target, following = None, claim.redirect_to
+    for _ in range(MAX_REDIRECTS + 1):
+        if not following or name_holder(state, following) != claim.app_id:
+            return target
+        target = following
+        onward = get_claim(state, target, claim.app_id)
+        following = onward.redirect_to if onward and onward.served and not onward.paused else ""
+    return None
+
+
+def with_redirect_status(status: Status, target: str, at_target: Status | None) -> Status:
+    """Say what a redirect means for visitors. `at_target` is None if it is not followed."""
+    if status.live and at_target is not None and at_target.state is LiveState.DOWN:
+        step = f"Remove the redirect, or get {target} served again."
+        return replace(
+            at_target,
+            message=f"Visitors are redirected to {target}, where they get an error. "
+            f"{at_target.message}",
+            next_step=step,
+            tenant_step=None,
+            operator_step=None,
+            is_ready_to_switch=False,
+        )
+    if status.reason is not None:
+        return status
+    if at_target is not None:
+        return replace(status, message=f"Visitors are redirected to {target}.")
+    message = f"{status.message} They are not redirected, because the app does not serve {target}."
+    return replace(status, message=message)
 
 
 def check_redirects(state: ConfigState, change: StateChange) -> None:

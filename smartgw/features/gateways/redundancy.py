@@ -103,8 +103,9 @@ def lost_quorum(
     else:
         step = (
             f"Either wait for {down} to return, or take over. Take over only from machines that "
-            "are really down, and read docs/regions/region-down.md first. To take over, run on "
-            f"{successor.id}: {remove_command(membership, health.down, successor.cluster)}"
+            "are really down, and read docs/reference/problems.md#changes_blocked first. To take "
+            f"over, run on {successor.id}: "
+            f"{remove_command(membership, health.down, successor.cluster)}"
         )
     return LostQuorum(why=f"too few machines are connected ({cause})", next=step)
 

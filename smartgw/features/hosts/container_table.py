@@ -4,7 +4,6 @@ from collections import Counter
 from typing import Final
 
 from smartgw.base.permissions import DEFAULT_TENANT
-from smartgw_hosts.shell import shell
 
 _RECORDS_PER_CONTAINER: Final = 4
 """Replaced containers stay listed for a while, so a quota allows this many records for each."""
@@ -73,7 +72,4 @@ class ContainerTable:
 
 
 def _quota_reached(tenant: str, fix: str) -> str:
-    return (
-        f'tenant "{tenant}" has reached its quota "hosts"; {fix}, or ask the operator to run: '
-        f"{shell(t'smartgw tenants set {tenant} --quota hosts=N')}"
-    )
+    return f'tenant "{tenant}" has reached its quota "hosts"; {fix}, or have the quota raised'

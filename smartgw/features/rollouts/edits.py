@@ -30,7 +30,7 @@ from smartgw.state.kinds import kind_of, path_of
 from smartgw.state.parts import MAX_PART_BYTES
 
 type Diff = list[dict[str, Any]]
-"""Each changed app, policy and rules document as a `RolloutDiff`."""
+"""Each changed app, policy and rules document as a `RecordDiff` without its `text`."""
 _UNWRITABLE_FIELDS: Final = ("app_id", "owner_epoch", "moving_to", "unpinning")
 _KEPT_FIELDS: Final = ("state", "owner")
 """An existing app keeps its current values of these fields if a change omits them."""

@@ -1,12 +1,15 @@
 """Connects the status feature to the gateway."""
 
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from dataclasses import replace
 
 from smartgw.control.context import Context
 from smartgw.control.extensions import Extensions
 from smartgw.control.feature import Feature
+from smartgw.control.health.summary import ImpairedApps
 from smartgw.control.live_status import AvoidedHost, LostApps, Status, Statuses, Transition, Wake
+from smartgw.features.apps.records import App
 from smartgw.features.certificates.feature import CertificatesFeature
 from smartgw.features.certificates.probes.feature import ProbesFeature
 from smartgw.features.domains.feature import DomainsFeature
@@ -14,10 +17,12 @@ from smartgw.features.hosts.feature import HostsFeature
 from smartgw.features.status.apps.findings import APP_DOWN, APP_FAILING
 from smartgw.features.status.apps.tracker import AppStatuses
 from smartgw.features.status.avoided_hosts import HOST_AVOIDED, AvoidedHosts
+from smartgw.features.status.chosen import ChosenStates
 from smartgw.features.status.hostname_problems import HOSTNAME_MISCONFIGURED
 from smartgw.features.status.hostnames import HostnameStatuses
 from smartgw.routing.model_catalog import Deployment
 from smartgw.state.config_state import ConfigState, StateDiff
+from smartgw.state.lookups import BY_TENANT
 from smartgw.telemetry.metrics import Family
 from smartgw.telemetry.problem import Finding
 
@@ -37,7 +42,8 @@ class StatusFeature(Feature, Statuses):
     ) -> None:
         super().__init__(context)
         self._certificates = certificates
-        self._listeners: list[Callable[[Transition], None]] = []
+        self._chosen = ChosenStates()
+        self._listeners: list[Callable[[Transition], None]] = [self._chosen.record]
         self._avoided = AvoidedHosts(context, hosts.known)
         self.apps = AppStatuses(
             context,
@@ -50,6 +56,7 @@ class StatusFeature(Feature, Statuses):
             context, domains, certificates, probes, self.apps.serving, self._publish
         )
         self.hostnames.on_change.append(self.apps.invalidate)
+        context.monitor.app_checks.append(self._impaired)
 
     def extend(self, extensions: Extensions) -> None:
         extensions.statuses = self
@@ -124,6 +131,12 @@ class StatusFeature(Feature, Statuses):
         if (orders := self._certificates.service) is not None:
             await orders.runner.recheck(hostname)
         await self.hostnames.recheck(hostname)
+
+    def _impaired(self, tenants: Collection[str] | None) -> ImpairedApps:
+        impaired = self.apps.impaired(tenants)
+        state = self.context.state
+        own = (app.app_id for name in tenants or () for app in state.find(App, BY_TENANT, name))
+        return replace(impaired, turned_off=self._chosen.describe(None if tenants is None else own))
 
     def _publish(self, transition: Transition) -> None:
         for listener in tuple(self._listeners):

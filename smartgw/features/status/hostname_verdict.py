@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final, cast
 
-from smartgw.control.live_status import LiveState, Status
+from smartgw.control.live_status import LiveState, Reader, Status
 from smartgw.features.certificates.advice import advise
 from smartgw.features.certificates.coverage import Coverage, sentence
 from smartgw.features.certificates.data.validity import format_time
@@ -33,6 +33,7 @@ _ROUTING_TEXTS: Final = {
     "stray_address": "The name has an extra address that is not a gateway's",
     "unreachable": "No gateway answers at the name's addresses",
 }
+_RESUME: Final = "To serve it again, resume the domain."
 ROUTING_REASONS: Final = frozenset((*_ROUTING_TEXTS, *CDN_FIXES))
 
 
@@ -82,11 +83,13 @@ def check_ownership(
             reason="domain_paused",
             message="The domain is paused.",
             next_step=sentence(f"resume the domain, or {hints.ASK_SUPPORT}"),
+            tenant_step=_RESUME,
+            operator_step=_RESUME,
             since=claim.since,
         )
     if claim.state is ClaimState.ACTIVE:
         return live_since(claim.since)
-    state = LiveState.PENDING
+    state, own_step = LiveState.PENDING, None
     if claim.state in ENDED_STATES:
         state = LiveState.DOWN
         reason, message, step = _ended_claim(claim, held_by_other=held_by_other)
@@ -98,6 +101,7 @@ def check_ownership(
         reason = "domain_unmapped"
         message = "Ownership is proven, but the domain is not mapped to the app."
         step = sentence(f"wait for the platform to connect the domain, and {hints.ASK_SUPPORT}")
+        own_step = "To serve it, resume the domain."
     else:
         records = _proof_records(claim, base, shared_token, can_delegate=can_delegate)
         reason, why, step = _missing_proof(claim, records, quorum)
@@ -115,23 +119,31 @@ def check_ownership(
     if is_movable and claim.mapped:
         # The records in DNS are that app's, so they are not a mistake.
         reason = "domain_taken"
-        message = "Another app of the same account serves the domain."
+        message = "Another app of the same tenant serves the domain."
         alternative = step[:1].lower() + step[1:]
         step = f"Move the domain from that app, which needs no DNS change, or {alternative}"
-    return Status(state=state, reason=reason, message=message, next_step=step, since=claim.since)
+    return Status(
+        state=state,
+        reason=reason,
+        message=message,
+        next_step=step,
+        tenant_step=own_step,
+        operator_step=own_step,
+        since=claim.since,
+    )
 
 
 def _ended_claim(claim: DomainClaim, *, held_by_other: bool) -> tuple[OwnershipReason, str, str]:
     """Return the reason, message and next step."""
     if claim.taken or (held_by_other and claim.proof is not None):
         message = "Another app has since proven the domain."
-        return "domain_taken", message, "Claim the domain again to get it back."
-    step = "Claim the domain again. Its records stay the same for 30 days."
+        return "domain_taken", message, "Add the domain again to get it back."
+    step = "Add the domain again. Its records stay the same for 30 days."
     if not claim.token:
-        step = "Claim the domain again, and create the new records that it then shows."
+        step = "Add the domain again, and create the new records that it then shows."
     if claim.state is ClaimState.EXPIRED:
         return "domain_expired", "Ownership was not proven within 7 days.", step
-    return "domain_released", "The domain was released.", step
+    return "domain_released", "The domain was removed.", step
 
 
 def _zone_of(claim: DomainClaim) -> str:
@@ -156,7 +168,7 @@ def _missing_proof(
     if not claim.checks:
         return "ownership_pending", "it has not been checked yet", "Create the domain's records."
     if not failed:
-        why = f"verified by {len(verified)} cluster(s), but {quorum} are required (domains.quorum)"
+        why = f"verified by {len(verified)} cluster(s), but {quorum} are required"
         return "ownership_pending", why, "Wait for the other clusters."
     check = next(iter(failed.values()))
     why, fix = hints.hint(
@@ -241,19 +253,27 @@ def with_delegation_step(
 
 
 def for_domain_owner(serving: Status) -> Status:
-    """Return an app's status without the advice that is meant for those who run the app."""
+    """Return an app's status with a next step for someone who has only a domain."""
     if not serving.reason:
         return serving
-    return replace(serving, next_step=sentence(hints.PLATFORM_FAULT))
+    return replace(
+        serving,
+        next_step=sentence(hints.PLATFORM_FAULT),
+        tenant_step=serving.step_for(Reader.TENANT),
+        operator_step=serving.step_for(Reader.OPERATOR),
+    )
 
 
 def internal_app(since: float) -> Status:
     """Return the status of a domain whose app is not public."""
+    step = "Make the app public in its settings, or move the domain to another app."
     return Status(
         state=LiveState.DOWN,
         reason="app_internal",
         message="The app is internal, so it is not served to visitors.",
         next_step=sentence(hints.PLATFORM_FAULT),
+        tenant_step=step,
+        operator_step=step,
         since=since,
     )
 

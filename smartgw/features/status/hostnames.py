@@ -408,6 +408,8 @@ class HostnameStatuses:
         if claim is not None:
             checked = claim.checked_by_members(self._context.is_member)
             entry.for_operator = verdict.ownership_for_operator(ownership, checked)
+        if entry.for_operator is not None:
+            ownership = replace(ownership, operator_step=entry.for_operator.next_step)
         was_probed = entry.is_probed
         self._set_probed(name, entry, is_served=ownership.live)
         if not ownership.live:
@@ -432,6 +434,8 @@ class HostnameStatuses:
                 base=self._context.settings.base_domain,
                 shared_token=shared_token(self._context.state, claim),
             )
+        if entry.for_operator is not None and routed.reason == entry.for_operator.reason:
+            routed = replace(routed, operator_step=entry.for_operator.next_step)
         checks = [ownership, routed]
         certified = None
         if coverage is not None:
@@ -468,13 +472,17 @@ class HostnameStatuses:
         if status.reason in (None, "certificate_pending"):
             return status
         entry.order = OrderFailure(failure_code(coverage.error), check(for_operator=True))
+        status = replace(status, operator_step=entry.order.status.next_step)
         if claim is None:
             # Only those who run the app read the status of its own hostnames.
             return replace(status, next_step=f"{status.next_step} See also `smartgw status`.")
         if entry.order.code == "no_challenge" and is_wildcard(claim.domain):
             base = self._context.settings.base_domain
             can_delegate = self._can_delegate(claim)
-            return verdict.with_delegation_step(status, claim, base=base, can_delegate=can_delegate)
+            status = verdict.with_delegation_step(
+                status, claim, base=base, can_delegate=can_delegate
+            )
+            return replace(status, operator_step=None) if can_delegate else status
         return status
 
     def _can_delegate(self, claim: DomainClaim) -> bool:

@@ -16,7 +16,7 @@ from smartgw.control.event_source import EventSource, Observation
 from smartgw.control.health.heartbeat import REPORT_SECONDS, ReportedKey
 from smartgw.control.health.shared_problems import SharedProblem
 from smartgw.control.health.tenant_problems import tenant_problems
-from smartgw.control.live_status import HOST_REASONS, LiveState, Status, Transition
+from smartgw.control.live_status import HOST_REASONS, LiveState, Reader, Status, Transition
 from smartgw.features.apps.domain_keys import DOMAINS, claim_of_key, domain_key
 from smartgw.features.apps.records import APPS, app_of_key
 from smartgw.features.domains.lifecycle import ClaimState
@@ -140,7 +140,10 @@ class DomainEvents:
 
 
 def _status_json(status: Status) -> dict[str, Any]:
-    return {"status": status.view(), "ready_to_switch": status.is_ready_to_switch}
+    return {
+        "status": status.view(Reader.DOMAIN_OWNER),
+        "ready_to_switch": status.is_ready_to_switch,
+    }
 
 
 class ProblemEvents:

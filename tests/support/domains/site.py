@@ -6,6 +6,7 @@ import ssl
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from typing import Any
 
 from tests.support.certs.pebble import Pebble
 from tests.support.clients.tls import TlsDownstream
@@ -49,23 +50,22 @@ class Site:
 
 
 @contextmanager
-def run_site() -> Iterator[Site]:
+def run_site(**settings: Any) -> Iterator[Site]:
+    """Run a site. `settings` replace whole sections of its configuration."""
     dns_port, http_port, https_port = free_port(), free_port(), free_port()
     pebble = Pebble(dns_port=dns_port)
     pebble.set_http01_port(http_port)
-    with (
-        pebble,
-        run_platform(
-            listen={"http": [f"127.0.0.1:{http_port}"], "https": [f"127.0.0.1:{https_port}"]},
-            acme={
-                "directories": [pebble.directory],
-                "tls_ca": pebble.ca_file.read_text(),
-                "http_port": http_port,
-            },
-            domains={"private_networks": ["127.0.0.0/8"], "resolvers": [f"127.0.0.1:{dns_port}"]},
-            dns={"listen": [f"127.0.0.1:{dns_port}"], "response_rate_limit": 0},
-        ) as platform,
-    ):
+    defaults = {
+        "listen": {"http": [f"127.0.0.1:{http_port}"], "https": [f"127.0.0.1:{https_port}"]},
+        "acme": {
+            "directories": [pebble.directory],
+            "tls_ca": pebble.ca_file.read_text(),
+            "http_port": http_port,
+        },
+        "domains": {"private_networks": ["127.0.0.0/8"], "resolvers": [f"127.0.0.1:{dns_port}"]},
+        "dns": {"listen": [f"127.0.0.1:{dns_port}"], "response_rate_limit": 0},
+    }
+    with pebble, run_platform(**defaults | settings) as platform:
         platform.call_ok("PUT", ZONE, {"nameservers": ["ns.example.com."]})
         platform.call_ok("PUT", "dns/app-wildcards", {"addresses": ["127.0.0.1"]})
         yield Site(platform, pebble, https_port)

@@ -30,7 +30,7 @@ from smartgw.control.api.resources import (
 )
 from smartgw.control.api.responses import BadBody, resolve_tenant
 from smartgw.control.context import Context
-from smartgw.control.live_status import StatusView
+from smartgw.control.live_status import Reader, StatusView
 from smartgw.features.apps.access_config import (
     ACCESS_CONFIG_FIELDS,
     AppAccessConfigSpec,
@@ -159,8 +159,12 @@ class AppsApi(Endpoints, tag="apps"):
         self._context = context
         self._created = created
         self._deletions = deletions
-        self._apps = Records(context, kind=APPS, name="app", shown=self._with_access)
-        self._reader = Records(context, kind=APPS, name="app", shown=self._app_json)
+        self._apps = Records(
+            context, kind=APPS, name="app", shown=self._with_access, observed=self._observed
+        )
+        self._reader = Records(
+            context, kind=APPS, name="app", shown=self._app_json, observed=self._observed
+        )
         self._access = AccessReader(context)
 
     @endpoint(
@@ -284,6 +288,14 @@ class AppsApi(Endpoints, tag="apps"):
 
         return await self._apps.delete(call, app_key(app_id), {"app_id": app_id}, cascade=cascade)
 
+    def _observed(self, call: ApiRequest, app: App) -> dict[str, Any]:
+        status = self._context.extensions.statuses.app(app.app_id)
+        return {
+            "status": status.view(Reader.of(call.service.permissions)),
+            "created_at": self._created.shown(store_of(self._context).state, app.app_id),
+            "last_visited_at": self._context.visits.shown(app.app_id),
+        }
+
     def _with_access(self, desired: ConfigState, app: App) -> dict[str, Any]:
         """Describe an app that is being written. The store has already parsed its rules."""
         access = access_view(desired, app, other_states(self._context, desired))
@@ -296,10 +308,7 @@ class AppsApi(Endpoints, tag="apps"):
         return {
             **APP_CODEC.dump(app, include_defaults=True, by_alias=False),
             **write_access_config(app.access),
-            "status": self._context.extensions.statuses.app(app.app_id).view(),
             "internal": is_internal_app(desired, app.app_id),
-            "created_at": self._created.shown(desired, app.app_id),
-            "last_visited_at": self._context.visits.shown(app.app_id),
             "served": [*subdomains, *hostnames],
         }
 

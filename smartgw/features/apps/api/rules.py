@@ -49,7 +49,7 @@ from smartgw.features.apps.splits import HealthyHosts, RouteShares, route_splits
 from smartgw.proxy import app_rules
 from smartgw.proxy.plugins.python.plugin import PythonPlugin
 from smartgw.routing.rules.describe import match_text, target_text, upstream_text
-from smartgw.routing.rules.document import AppUpstream, Rules, RulesRefused, RulesViolation
+from smartgw.routing.rules.document import AppUpstream, Route, Rules, RulesRefused, RulesViolation
 from smartgw.routing.rules.mistakes import refuse_new_mistakes
 from smartgw.routing.rules.plugin_entry import PluginEntry
 from smartgw.routing.rules.reader import MAX_BYTES
@@ -535,6 +535,14 @@ def _preview_split(document: bytes | None, edit: SplitEdit, hosts: HealthyHosts)
     return {"rules": edited, "split": route_splits(rules, hosts)[position].model_dump()}
 
 
+def _destination(rules: Rules, route: Route) -> str:
+    """Say where a route's requests go, unless a plugin answers all of them."""
+    for plugin in (*rules.plugins, *route.plugins):
+        if plugin.fixed_status and not plugin.admits_only_some():
+            return f"status {plugin.fixed_status}"
+    return target_text(route)
+
+
 def _build_summary(app_id: str, document: bytes) -> dict[str, Any]:
     rules = app_rules.read(parse_object(document), strict=False)
     rows = RouteTable(app_id, rules).rows
@@ -544,7 +552,7 @@ def _build_summary(app_id: str, document: bytes) -> dict[str, Any]:
                 "name": row.route.name,
                 "priority": row.route.priority,
                 "match": match_text(row),
-                "to": target_text(row.route),
+                "to": _destination(rules, row.route),
                 "plugins": [plugin.name for plugin in row.route.plugins],
             }
             for row in rows[:MAX_PAGE]

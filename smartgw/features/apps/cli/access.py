@@ -168,7 +168,7 @@ def attach_policy(
 
 def access_level(app: AppResource) -> str:
     """Return the level of an app's `access` in words."""
-    return app["access"]["level"].replace("_", " ")
+    return app["access"].get("label", app["access"]["level"]).lower()
 
 
 def access_lines(app: AppResource) -> Iterator[str]:

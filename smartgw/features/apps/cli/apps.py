@@ -14,7 +14,7 @@ from smartgw.client.errors import CommandError
 from smartgw.client.output import cell_text, field_lines, print_result
 from smartgw.client.parser import Command, argument
 from smartgw.client.resource import Fields, Resource
-from smartgw.client.tables import status_cell
+from smartgw.client.tables import state_word, status_cell
 from smartgw.client.wait import GUARD_FORCE, WAIT_OPTIONS, print_write_result
 from smartgw.features.apps.cli.access import access_level, prepared_policy
 from smartgw.features.apps.cli.move import MOVE
@@ -106,7 +106,7 @@ def _show(args: argparse.Namespace) -> int:
     hosts = live["hosts"]
     facts = {
         "url": live["url"],
-        "status": f"{status['state']}: {status['message']}",
+        "status": f"{state_word(status)}: {status['message']}",
         "since": status["since"],
         "next": status["next_step"],
         "hosts": hosts["total"] and f"{hosts['healthy']} of {hosts['total']} healthy",

@@ -9,6 +9,7 @@ from smartgw.base.pasted import MAX_PASTED
 from smartgw.control.api.models import Flag, Id, Model, PageSize, StoredPage, Time
 from smartgw.control.api.responses import rfc3339
 from smartgw.features.apps.records import Labels
+from smartgw.features.certificates.advice import describe_failure
 from smartgw.features.certificates.supplied.records import (
     MAX_CHAIN_LENGTH,
     MAX_HOSTNAMES,
@@ -63,6 +64,10 @@ class CertificateResource(CertificateOptions):
             "(no app has its hostnames, or other certificates are served for them)."
         ),
     )
+    expiring: bool = Field(
+        examples=[False],
+        description="Its renewal is overdue, or nothing renews it and less than a week is left.",
+    )
     warning: str | None = Field(description="Why some or all browsers reject the certificate.")
     served_by: str | None = Field(
         description="The name of another certificate that is served instead. Null for tenants."
@@ -77,6 +82,7 @@ class CertificateResource(CertificateOptions):
     )
     failures: int = Field(examples=[0], description="The number of consecutive failed orders.")
     reason: str | None = Field(description="Why the certificate could not be issued or renewed.")
+    message: str | None = Field(description="`reason` as a sentence.")
     since: Time | None = Field(description="When the failures began.")
     hint: str | None = Field(description="How to fix the problem.")
     fingerprint: str | None = Field(
@@ -200,10 +206,12 @@ class CertificateList(StoredPage):
 
 def certificate_resource(**fields: Any) -> dict[str, Any]:
     """Return a `CertificateResource`, given the fields that apply, with times in Unix seconds."""
-    resource = dict.fromkeys(CertificateResource.model_fields) | {
+    resource: dict[str, Any] = dict.fromkeys(CertificateResource.model_fields) | {
         "labels": {},
         "failures": 0,
         "actions": [],
+        "expiring": False,
+        "message": f"{describe_failure(fields['reason'])}." if fields.get("reason") else None,
     }
     times = ("not_after", "next_order_at", "since")
     return resource | fields | {name: rfc3339(fields[name]) for name in times if fields.get(name)}

@@ -10,6 +10,8 @@ from smartgw_certs.schedule import CLOCK_TOLERANCE
 
 EXPIRY_WARNING_SECONDS: Final = 14 * 86_400
 """Seconds before expiry at which a certificate is reported as a problem."""
+NOTICE_SECONDS: Final = 7 * 86_400
+"""How long before its expiry a certificate that nothing renews stops looking fine."""
 _EXPIRING_DIVISOR: Final = 6
 """Renewals begin in the last third of the lifetime, so they are overdue in the last sixth."""
 

@@ -41,6 +41,8 @@ _PROPAGATION_SECONDS: Final = 0.3
 """Seconds for a new nonce to reach the other gateways."""
 _LOOKUP_TIMEOUT_SECONDS: Final = 10.0
 _OWN_ADDRESSES_TTL_SECONDS: Final = 10.0
+_LOOPBACK: Final = frozenset(("127.0.0.1", "::1"))
+"""The addresses of an installation that has only names below localhost."""
 
 
 class Probes:
@@ -147,6 +149,8 @@ class Probes:
         own_addresses = self._own_addresses
         if not self._hairpins or any(item.gateway is None for item in observations):
             own_addresses = await self._find_own_addresses()
+        if not self._public_names():
+            own_addresses = _LOOPBACK
         routing = evaluate_probe(
             ticket,
             observations,
@@ -170,13 +174,15 @@ class Probes:
     async def _find_own_addresses(self, *, fresh: bool = False) -> frozenset[str]:
         """Return the addresses of the installation according to DNS."""
         if fresh or time.monotonic() >= self._own_addresses_expire_at:
-            settings = self._gateway.settings
-            names = [*settings.hostnames, *(ANY_LABEL + base for base in settings.base_domains)]
-            public = (name for name in names if not name.endswith(".localhost"))
-            answers = await asyncio.gather(*map(self._resolve, public))
+            answers = await asyncio.gather(*map(self._resolve, self._public_names()))
             self._own_addresses = frozenset(ip for resolved, _ in answers for ip in resolved)
             self._own_addresses_expire_at = time.monotonic() + _OWN_ADDRESSES_TTL_SECONDS
         return self._own_addresses
+
+    def _public_names(self) -> list[str]:
+        settings = self._gateway.settings
+        names = [*settings.hostnames, *(ANY_LABEL + base for base in settings.base_domains)]
+        return [name for name in names if not name.endswith(".localhost")]
 
     async def _resolve(self, hostname: str) -> tuple[Sequence[str], str]:
         """Return a hostname's addresses, and the resolver's error or ""."""

@@ -2,6 +2,7 @@
 
 import json
 from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final
@@ -30,8 +31,10 @@ from smartgw.control.context import Context
 from smartgw.features.apps.api.rules import advice_for, read_body
 from smartgw.features.apps.records import (
     App,
+    Policy,
     rules_key,
 )
+from smartgw.features.apps.rules_toml import with_text
 from smartgw.features.apps.splits import HealthyHosts
 from smartgw.features.changes.api.authorization import (
     authorize,
@@ -39,7 +42,7 @@ from smartgw.features.changes.api.authorization import (
     can_access_past_change,
     can_access_record,
 )
-from smartgw.features.changes.api.changed_records import changed_records, declared
+from smartgw.features.changes.api.changed_records import changed_records, past_records
 from smartgw.features.changes.api.deletions import Deletions
 from smartgw.features.changes.api.document import (
     AppliedChange,
@@ -52,6 +55,7 @@ from smartgw.features.changes.api.document import (
     read_document,
 )
 from smartgw.features.changes.api.later_guards import with_later_guards
+from smartgw.features.changes.api.people import rebased
 from smartgw.features.changes.api.pruning import (
     adoption_advice,
     assignments_for_apply,
@@ -66,8 +70,10 @@ from smartgw.features.changes.api.pruning import (
 from smartgw.features.changes.api.zones import ZoneResults, apply_zones
 from smartgw.features.changes.history import (
     PastRecord,
+    declared,
     moved_apps,
     past_change,
+    past_size,
 )
 from smartgw.features.changes.managers import (
     Assignments,
@@ -102,6 +108,8 @@ from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.shell import shell
 
 MAX_BYTES: Final = 8 << 20
+_MAX_DIFFED_RECORDS: Final = 100
+"""Each record of a past change takes several reads from NATS."""
 _ZONES_NOT_RESTORED: Final = (
     "a rollback does not restore zones; to undo a zone, apply its earlier file"
 )
@@ -279,7 +287,19 @@ class ApplyApi(Endpoints, tag="changes"):
         )
         if body.dry_run and (author := call.intent.author) is not None:
             reply.body["effect"] = describe_effect(author.records, call.tenants)
+            changed = reply.body["changed"]
+            reply.body["changed"] = await self._executor.run(call.tenants, with_text, changed)
         return reply
+
+    async def diff(self, call: ApiRequest, generation: int) -> list[dict[str, Any]]:
+        """Return the `past_records` of a change, or none if the caller cannot read them now."""
+        store = store_of(self._gateway)
+        with suppress(ChangeRefused, StateUnavailable):
+            if store.age == 0 and await past_size(store, generation) <= _MAX_DIFFED_RECORDS:
+                past = await past_change(store, generation) or ()
+                if await can_access_past_change(call, past, store, generation):
+                    return await self._executor.run(call.tenants, past_records, past)
+        return []
 
     async def rehearse_rollback(self, call: ApiRequest, generation: int, *, force: bool) -> None:
         """Check a rollback, and leave its records and effects with the author of `call`.
@@ -324,7 +344,11 @@ class ApplyApi(Endpoints, tag="changes"):
 
         def resolve(desired: ConfigState) -> _ChangePlan:
             authorize(call, document, desired, dry_run=body.dry_run)
-            _check_not_modified(desired, () if body.force else records)
+            latest = [rebased(desired, item) for item in records]
+            _check_not_modified(desired, () if body.force else latest)
+            for item in latest:
+                if isinstance(item.before, Policy) and item.key in document.contents:
+                    document.contents[item.key], document.undone[item.key] = item.before, item.after
             inventories = self._inventories.at(desired)
             assignments = assignments_for_rollback(
                 past, inventories, partial(can_access_record, call, desired)

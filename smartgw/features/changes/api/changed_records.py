@@ -1,6 +1,7 @@
-"""Describes the records that a change has written, for its response."""
+"""Describes the records that a change has written, for its response and for the history."""
 
 import json
+from collections.abc import Iterable
 from hashlib import sha256
 from typing import Any
 
@@ -16,26 +17,19 @@ from smartgw.features.changes.api.document import (
 )
 from smartgw.features.changes.history import (
     Content,
+    PastRecord,
+    declared,
 )
 from smartgw.features.changes.managers import (
     is_live,
 )
+from smartgw.features.changes.summaries import DESCRIBED_KINDS
 from smartgw.features.domains.records import DomainClaim
 from smartgw.state.interface import (
     Committed,
 )
-from smartgw.state.kinds import encode, path_of
+from smartgw.state.kinds import encode, kind_of, path_of
 from smartgw.state.settings import SharedSettings
-
-
-def declared(content: Content) -> object:
-    """Return the user-declared part of a record. The gateway manages the rest of a claim."""
-    if isinstance(content, DomainClaim):
-        labels = {"labels": dict(content.labels)} if content.labels else {}
-        redirect = {"redirect_to": content.redirect_to} if content.redirect_to else {}
-        fields = {"app": content.app_id, "mapped": content.admits_visitors, **labels, **redirect}
-        return fields if is_live(content) else None
-    return content
 
 
 def changed_records(
@@ -65,6 +59,17 @@ def changed_records(
         }
         for key, content in (document.contents | moved).items()
         if key in committed.change
+    ]
+
+
+def past_records(past: Iterable[PastRecord]) -> list[dict[str, Any]]:
+    """Return `record`, `before` and `after` for each declared record that a past change altered."""
+    return [
+        {"record": path_of(item.key), "before": before, "after": after}
+        for item in past
+        if kind_of(item.key) in DESCRIBED_KINDS
+        and (before := _display_value(item.before, in_full=True))
+        != (after := _display_value(item.after, in_full=True))
     ]
 
 

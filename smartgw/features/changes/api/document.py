@@ -52,6 +52,7 @@ from smartgw.features.apps.records import (
 from smartgw.features.apps.references import upstream_apps
 from smartgw.features.apps.rule_parts import rules_records
 from smartgw.features.apps.rules_memory import rules_memory
+from smartgw.features.apps.rules_toml import RecordText
 from smartgw.features.changes.history import Content
 from smartgw.features.changes.managers import is_live
 from smartgw.features.dns.records import head_key, origin_of_key
@@ -187,6 +188,7 @@ class ChangedRecord(Model):
     action: Literal["create", "replace", "delete"] = Field(examples=["replace"])
     before: Any = Field(default=None, examples=[{"limit": 600}])
     after: Any = Field(default=None, examples=[{"limit": 60}])
+    text: RecordText | None = Field(default=None, description="Only in the dry run of a rollback.")
 
 
 class AppliedChange(Model):

@@ -20,10 +20,13 @@ from smartgw.control.api.responses import ApiError, rfc3339, unavailable
 from smartgw.control.context import Context
 from smartgw.control.health.changes import ReportedChange
 from smartgw.features.apps.queries import policy_keys_of
+from smartgw.features.apps.rules_toml import with_text
+from smartgw.features.changes.api.apply import ApplyApi
 from smartgw.features.changes.api.rollback_offers import RollbackOffers, refused
 from smartgw.features.changes.history import MAX_CHANGES, ChangeStatus
 from smartgw.features.changes.stored_history import StoredHistory
-from smartgw.features.rollouts.outcomes import RollbackOffer
+from smartgw.features.rollouts.outcomes import RecordDiff, RollbackOffer
+from smartgw.state.tenant_queue import TenantExecutor
 
 _LIST_CHECK_SECONDS: Final = 2.0
 _SINGLE_CHECK_SECONDS: Final = 8.0
@@ -31,6 +34,7 @@ _SINGLE_CHECK_SECONDS: Final = 8.0
 _LIST_CHECK_RECORDS: Final = 100
 """A list does not check a larger change, because a few of those would use up all of its time."""
 _ROLLOUT_ENDS: Final = ("rollout.complete", "rollout.rolled_back")
+_MAX_DIFF_RECORDS: Final = 20
 
 
 class ChangesQuery(models.Model):
@@ -55,6 +59,12 @@ class ChangesQuery(models.Model):
         pattern="^([0-9]{1,19}-[0-9a-f]{16}-[0-9]{1,4})?$",
         description="The `next_cursor` from the previous page.",
     )
+
+
+class ChangeQuery(models.Model):
+    """Query parameters for reading the changes of a request."""
+
+    diff: bool = Field(default=False, description="Include each change's `diff`.")
 
 
 class ChangeSummary(models.Model):
@@ -110,6 +120,11 @@ class ChangeDetail(ChangeSummary):
         examples=[False],
         description="Whether `before` and `after` are available only in the audit log.",
     )
+    diff: list[RecordDiff] | None = Field(
+        default=None,
+        description=f"Only with `?diff=true`. Covers the first {_MAX_DIFF_RECORDS} records. "
+        "Rules and policies are included while NATS has both versions.",
+    )
 
 
 class ChangeDetailList(models.Model):
@@ -121,10 +136,12 @@ class ChangeDetailList(models.Model):
 class ChangesApi(Endpoints, tag="gateway"):
     """The history of changes. It also provides `ChangeOutcomes` for rollouts."""
 
-    def __init__(self, gateway: Context, history: StoredHistory, offers: RollbackOffers) -> None:
+    def __init__(self, gateway: Context, history: StoredHistory, apply: ApplyApi) -> None:
         self._gateway = gateway
         self._history = history
-        self._offers = offers
+        self._apply = apply
+        self._offers = RollbackOffers(gateway, apply)
+        self._executor = TenantExecutor()
 
     async def load(self) -> None:
         await self._history.load()
@@ -136,6 +153,9 @@ class ChangesApi(Endpoints, tag="gateway"):
         if undone_by := self.undone().get(generation):
             return _already_undone(undone_by)
         return (await self._offers.check(call, [generation], _SINGLE_CHECK_SECONDS)).get(generation)
+
+    async def diff(self, call: ApiRequest, generation: int) -> list[dict[str, Any]]:
+        return await self._apply.diff(call, generation)
 
     @endpoint(
         "GET",
@@ -172,7 +192,7 @@ class ChangesApi(Endpoints, tag="gateway"):
         )
 
     @endpoint("GET", "/api/v3/changes/{request_id}", ChangeDetailList, scope=OperationScope.TENANTS)
-    async def read_change(self, call: ApiRequest) -> Reply:
+    async def read_change(self, call: ApiRequest, query: ChangeQuery) -> Reply:
         """Get the changes made by a request.
 
         Returns the values before and after each change, and whether it can be rolled back. The
@@ -192,7 +212,17 @@ class ChangesApi(Endpoints, tag="gateway"):
             {**row, "before": change.before, "after": change.after, "truncated": change.cut}
             for row, change in zip(rows, changes, strict=True)
         ]
+        for row, change in zip(full, changes, strict=True) if query.diff else ():
+            shown = (await self._records_of(call, change))[:_MAX_DIFF_RECORDS]
+            row["diff"] = await self._executor.run(call.tenants, with_text, shown)
         return Reply({"changes": full})
+
+    async def _records_of(self, call: ApiRequest, change: ReportedChange) -> list[dict[str, Any]]:
+        generation = change.generation
+        if change.action == "rollout.create":
+            generation = self._history.log.outcomes().completed.get(change.rollout)
+        stored = await self.diff(call, generation) if generation else []
+        return stored or _reported_records(change)
 
     async def _rows(
         self,
@@ -215,6 +245,21 @@ class ChangesApi(Endpoints, tag="gateway"):
             _change_summary(call, change, *outcomes.of(change, self._gateway.state), offer)
             for change, offer in zip(changes, offers, strict=True)
         ]
+
+
+def _reported_records(change: ReportedChange) -> list[dict[str, Any]]:
+    """Return the values in a change's own entry, except for those that it has only digests of."""
+    versions = [(change.subject, change.before, change.after)]
+    if change.action.startswith("change.") or change.action == "rollout.create":
+        versions = [(name, old, change.after[name]) for name, old in (change.before or {}).items()]
+    elif change.rollout:
+        return []  # the steps of a rollout change only its progress
+    return [
+        {"record": name, "before": before, "after": after}
+        for name, before, after in versions
+        if before != after
+        and not any(isinstance(value, dict) and "digest" in value for value in (before, after))
+    ]
 
 
 def _already_undone(undone_by: int) -> RollbackOffer:

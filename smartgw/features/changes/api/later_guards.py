@@ -6,6 +6,7 @@ from dataclasses import replace
 from smartgw.features.apps.facts import with_facts
 from smartgw.features.apps.queries import get_rules
 from smartgw.features.apps.records import App, Policy, app_of_rules_key
+from smartgw.features.apps.rule_effects import returning_people
 from smartgw.features.apps.rule_parts import rules_records
 from smartgw.features.changes.history import Content
 from smartgw.features.domains.records import DomainClaim
@@ -42,6 +43,11 @@ def with_later_guards(
             intent.warn(
                 desired, Effect(item.key, "exposed", f"domain {claim.domain} is no longer paused")
             )
+    guarded = [key for key in written if app_of_rules_key(key) or desired.get(key, Policy)]
+    after = desired.with_change(change)[0] if guarded else desired
+    for key in guarded:
+        for effect in returning_people(desired, after, key):
+            intent.warn(desired, effect)
     return change
 
 

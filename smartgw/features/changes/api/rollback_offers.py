@@ -10,32 +10,25 @@ from smartgw.control.api.operations import ApiRequest
 from smartgw.control.api.responses import ApiError
 from smartgw.control.context import Context
 from smartgw.features.changes.api.apply import ApplyApi
-from smartgw.features.changes.history import MAX_CHANGES
+from smartgw.features.changes.history import MAX_CHANGES, past_size
 from smartgw.features.changes.summaries import describe_effect
 from smartgw.features.rollouts.outcomes import RollbackOffer
 from smartgw.state.interface import (
     Authorship,
     ChangeRefused,
     Intent,
-    StateStore,
     StateUnavailable,
 )
 from smartgw_hosts.tasks import cancel_and_wait
 
 _CONCURRENT_CHECKS: Final = 4
 _MAX_REASON: Final = 500
+_MAX_WARNINGS: Final = 5
 
 
 def refused(reason: str) -> RollbackOffer:
     """Return the answer for a change that cannot be rolled back."""
     return RollbackOffer(possible=False, reason=reason[:_MAX_REASON])
-
-
-async def _size(store: StateStore, generation: int) -> int:
-    """Return how many records a past change wrote, or 0 if unknown. Raises StateUnavailable."""
-    revision = generation - store.state.generation_offset
-    last = await store.past_write(revision) if revision > 0 else None
-    return 0 if last is None else last.position
 
 
 class RollbackOffers:
@@ -90,7 +83,7 @@ class RollbackOffers:
         cached = self._cached  # a change during the rehearsal replaces the attribute
         if (generation, permissions) not in cached:
             try:
-                if max_records is not None and await _size(store, generation) > max_records:
+                if max_records is not None and await past_size(store, generation) > max_records:
                     return None
                 cached[generation, permissions] = await self._rehearse(call, generation)
             except StateUnavailable as error:
@@ -115,11 +108,16 @@ class RollbackOffers:
             if call.can_access(None):
                 return refused("it changed nothing that a rollback can restore")
             return refused("your token cannot restore what it changed")
+        effects = author.review.effects
         if not (effect := describe_effect(author.records, permissions.tenants)):
-            return refused("the previous values are already in effect")
+            kept = (item.message for item in effects if item.code == "ineffective")
+            return refused(next(kept, "the previous values are already in effect"))
+        warnings = ["it also undoes later changes to the same records"] * force
+        warnings += (item.message for item in effects[:_MAX_WARNINGS])
         return RollbackOffer(
             possible=True,
             effect=effect,
-            needs_force=force or any(item.needs_force for item in author.review.effects),
+            warnings=warnings,
+            needs_force=force or any(item.needs_force for item in effects),
             needs_rollout=staged,
         )

@@ -22,7 +22,7 @@ from smartgw.control.api.operations import (
 from smartgw.control.api.resources import Records, loaded_store, no_state, tenants_listed
 from smartgw.control.api.responses import ApiError, require_app, rfc3339
 from smartgw.control.context import Context
-from smartgw.control.live_status import LiveState, Status
+from smartgw.control.live_status import LiveState, Reader, Status
 from smartgw.features.apps.domain_keys import DOMAINS, domain_key
 from smartgw.features.apps.parsed import readable_rules
 from smartgw.features.apps.queries import app_of_claim, effective_rules, get_app, name_holder
@@ -50,7 +50,7 @@ from smartgw.features.domains.moves import movable_from
 from smartgw.features.domains.names import NameRefused, canonical_domain, proof_domain
 from smartgw.features.domains.proofs import DomainProof, cname_target, delegation_target
 from smartgw.features.domains.records import DomainClaim, get_claim
-from smartgw.features.domains.serving import with_mapping
+from smartgw.features.domains.serving import redirect_target, with_mapping, with_redirect_status
 from smartgw.features.domains.settings import DomainsConfig
 from smartgw.features.domains.shared_target import shared_token
 from smartgw.features.domains.waiters import Waiters
@@ -90,7 +90,12 @@ class Domains(Endpoints, tag="domains"):
         self._watcher = watcher
         self._audit = gateway.audit
         self._records = Records(
-            gateway, kind=DOMAINS, name="domain", shown=self._json, exists=is_claimed
+            gateway,
+            kind=DOMAINS,
+            name="domain",
+            shown=self._json,
+            observed=self._observed,
+            exists=is_claimed,
         )
 
     def routes(self) -> tuple[BoundOperation, ...]:
@@ -155,8 +160,6 @@ class Domains(Endpoints, tag="domains"):
         if has_apex and await self._addresses.refresh():
             reply = self._records.page(call, "domains", matches, among)
             assert isinstance(reply.body, dict)
-        for item in reply.body["domains"]:
-            self._add_move(call, item)
         return reply
 
     @endpoint(
@@ -263,7 +266,6 @@ class Domains(Endpoints, tag="domains"):
             raise
         if claim != before:
             watcher.check_soon(key)
-        self._add_move(call, reply.body)
         return reply
 
     async def _look_up_zone(self, domain: str) -> str:
@@ -362,6 +364,7 @@ class Domains(Endpoints, tag="domains"):
         _PATH,
         ResponseSpec(204, "The domain was released."),
         versioned=True,
+        previews=True,
         for_domains=True,
     )
     async def delete_domain(self, call: ApiRequest) -> Reply:
@@ -420,25 +423,37 @@ class Domains(Endpoints, tag="domains"):
 
     async def _read(self, call: ApiRequest, domain: str, app_id: str) -> Reply:
         await self._refresh_addresses(get_claim(loaded_store(self._gateway).state, domain, app_id))
-        reply = self._records.read(call, domain_key(domain, app_id), domain, cacheable=False)
-        self._add_move(call, reply.body)
-        return reply
+        return self._records.read(call, domain_key(domain, app_id), domain, cacheable=False)
 
-    def _add_move(self, call: ApiRequest, body: Any) -> None:
-        """Name the app that serves a domain, but only to a caller who may move it from there."""
-        state = loaded_store(self._gateway).state
-        claim = get_claim(state, body["domain"], body["app_id"])
-        source = None if claim is None else movable_from(state, claim)
-        if source and call.service.role is not Role.SESSION:
-            body["movable_from"] = source if call.service.permissions.covers_app(source) else None
+    def _observed(self, call: ApiRequest, claim: DomainClaim) -> dict[str, Any]:
+        state, permissions = loaded_store(self._gateway).state, call.service.permissions
+        is_visitor = call.service.role is Role.SESSION
+        reader = Reader.of(permissions, is_visitor=is_visitor)
+        status = self._status(claim)
+        # Only a caller who may move the domain learns which app serves it.
+        source = None if is_visitor else movable_from(state, claim)
+        return {
+            # Platforms pass `next_step` on to their customers, whichever token they read it with.
+            "status": status.view(reader) | {"next_step": status.next_step},
+            "advice": status.step_for(reader),
+            "ready_to_switch": status.is_ready_to_switch,
+            "redirect_active": redirect_target(state, claim) is not None,
+            "movable_from": source if permissions.covers_app(source) else None,
+        }
 
     async def _refresh_addresses(self, claim: DomainClaim | None) -> None:
         if claim is not None and claim.domain == _zone_of(claim):
             await self._addresses.refresh()
 
     def _status(self, claim: DomainClaim) -> Status:
+        statuses = self._gateway.extensions.statuses
+        status = statuses.hostname(claim.domain, claim.app_id)
+        if status is not None and claim.redirect_to:
+            target = redirect_target(self._gateway.state, claim)
+            at_target = statuses.hostname(target, claim.app_id) if target else None
+            return with_redirect_status(status, target or claim.redirect_to, at_target)
         # A claim can be deleted while a page of the list is being collected.
-        return self._gateway.extensions.statuses.hostname(claim.domain, claim.app_id) or Status(
+        return status or Status(
             state=LiveState.DOWN,
             reason="removed",
             message="The domain was removed.",
@@ -471,12 +486,9 @@ class Domains(Endpoints, tag="domains"):
             if watcher is None
             else watcher.next_check_at(domain_key(claim.domain, claim.app_id))
         )
-        status = self._status(claim)
         return {
             "domain": claim.domain,
             "app_id": claim.app_id,
-            "status": status.view(),
-            "ready_to_switch": status.is_ready_to_switch,
             "labels": dict(claim.labels),
             "state": claim.state.value,
             "mapped": claim.admits_visitors,
@@ -488,7 +500,6 @@ class Domains(Endpoints, tag="domains"):
                 if claim.token
             ],
             "target": target if claim.token else "",
-            "movable_from": None,
             "checks": {
                 cluster: {
                     "at": rfc3339(result.at),

@@ -171,6 +171,10 @@ class Domain(Model):
     domain: str = Field(examples=["shop.example.com"])
     app_id: str = Field(examples=["shop"])
     status: StatusView
+    advice: str | None = Field(
+        examples=[None],
+        description="The next step for you. `status.next_step` is written for the domain's owner.",
+    )
     ready_to_switch: bool = Field(
         description=(
             "Whether its DNS can point to the gateways without a failed request: every gateway has "
@@ -185,6 +189,9 @@ class Domain(Model):
     )
     redirect_to: str | None = Field(
         examples=[None], description="The domain to which visitors are redirected."
+    )
+    redirect_active: bool = Field(
+        examples=[False], description="Whether the app serves both this domain and `redirect_to`."
     )
     zone: str = Field(
         description="The DNS zone in which to create the records.", examples=["example.com"]

@@ -34,6 +34,7 @@ from smartgw.features.apps.records import (
     RULE_PARTS,
     app_key,
 )
+from smartgw.features.apps.rules_toml import with_text
 from smartgw.features.hosts.former_hosts import revoke_former_grants
 from smartgw.features.rollouts.api.models import (
     PromoteQuery,
@@ -61,7 +62,7 @@ from smartgw.features.rollouts.records import (
 from smartgw.features.rollouts.reports import ReportTracker
 from smartgw.features.rollouts.service import RolloutEvents, Rollouts, advance
 from smartgw.features.rollouts.settings import RolloutsConfig
-from smartgw.features.rollouts.strategy import ALL, Strategy, adapt_strategy, describe_wave
+from smartgw.features.rollouts.strategy import ALL, Strategy, describe_wave
 from smartgw.features.rollouts.writes import (
     check_nothing_opens,
     check_rollout_quota,
@@ -140,6 +141,9 @@ class ChangeOutcomes(Protocol):
     async def offer(self, call: ApiRequest, generation: int) -> RollbackOffer | None:
         """Return whether the caller can roll back a change, or None if that is not known."""
 
+    async def diff(self, call: ApiRequest, generation: int) -> Diff:
+        """Return the records of a change before and after it, as far as they are known."""
+
 
 class RolloutsApi(Endpoints, tag="changes"):
     """Staged rollouts."""
@@ -196,12 +200,11 @@ class RolloutsApi(Endpoints, tag="changes"):
             gateways = _choose_gateways(call, rollouts.tracker, strategy, tenants)
             rollout_id, now = next_id(desired), time.time()
             keys = [key for key in rest if kind_of(key) != RULE_PARTS]
-            chosen = adapt_strategy(strategy, gateways)
             created = Rollout(
                 id=rollout_id,
                 created=now,
-                strategy=chosen,
-                progress=initial_progress(rollout_id, chosen, gateways, desired.generation, now),
+                strategy=strategy,
+                progress=initial_progress(rollout_id, strategy, gateways, desired.generation, now),
                 author=call.service.subject,
                 author_tenants=None if limited_to is None else tuple(sorted(limited_to)),
                 request_id=call.request_id,
@@ -281,7 +284,8 @@ class RolloutsApi(Endpoints, tag="changes"):
             view["rollback"] = None if offer is None else offer.model_dump()
         if query.diff:
             diff = await self._diff(call, rollout)
-            view["diff"] = diff[:_MAX_STORED_KEYS]
+            shown = diff[:_MAX_STORED_KEYS]
+            view["diff"] = await self._executor.run(call.tenants, with_text, shown)
             if view["has_edit"]:
                 view["edit"] = change_document(diff)
         return Reply(view)
@@ -298,6 +302,9 @@ class RolloutsApi(Endpoints, tag="changes"):
         for active, pinned in active_rollouts(desired):
             if active.id == rollout.id and active.progress.state is not RolloutState.COMPLETE:
                 return await self._executor.run(call.tenants, diff_of, desired, pinned)
+        is_complete = rollout.progress.state is RolloutState.COMPLETE
+        if is_complete and rollout.stored_as and self._outcomes is not None:
+            return await self._outcomes.diff(call, rollout.stored_as)
         return await self._executor.run(call.tenants, kept_diff, desired, rollout.id)
 
     async def _find_or_sync(self, call: ApiRequest) -> Rollout:
@@ -514,6 +521,7 @@ def _summary(
         "id": rollout.id,
         "state": state,
         "undone_by": undone_by,
+        "has_failed": progress.has_failed,
         "has_edit": bool(generation_of(desired, rollout.id, EDIT_PIECE)),
         "wave": progress.wave,
         "waves": progress.waves,

@@ -5,7 +5,7 @@ from typing import Annotated, Any, Literal
 from pydantic import BeforeValidator, Field
 
 from smartgw.control.api.models import Model, Time
-from smartgw.features.rollouts.outcomes import RollbackOffer
+from smartgw.features.rollouts.outcomes import RecordDiff, RollbackOffer
 from smartgw.features.rollouts.records import RolloutState, WaveStatus
 from smartgw.features.rollouts.strategy import Strategy
 
@@ -30,6 +30,9 @@ class RolloutSummary(Model):
     )
     undone_by: int | None = Field(
         examples=[None], description="The generation of the rollback that has undone it."
+    )
+    has_failed: bool = Field(
+        examples=[False], description="Whether a failure has led to its rollback."
     )
     has_edit: bool = Field(
         examples=[False], description="Whether it was rolled back and has kept its edit."
@@ -106,14 +109,6 @@ class RolloutWave(Model):
     status: Literal["pending", "current", "failed", "done", "undone"] = Field(examples=["current"])
 
 
-class RolloutDiff(Model):
-    """An app, a rules document or the global plugins, before and after a rollout."""
-
-    record: str = Field(examples=["apps/shop"])
-    before: Any = Field(examples=[{"limit": 600}], description="Null if the record is new.")
-    after: Any = Field(examples=[{"limit": 60}], description="Null if the record is deleted.")
-
-
 class RolloutView(RolloutSummary):
     """A rollout with its gateways and its traffic."""
 
@@ -146,12 +141,9 @@ class RolloutView(RolloutSummary):
     traffic: RolloutTraffic | None = Field(
         description="Traffic by rules version, or null unless both versions are in use."
     )
-    diff: list[RolloutDiff] | None = Field(
+    diff: list[RecordDiff] | None = Field(
         default=None,
-        description=(
-            "Present only with `?diff=true`. Covers the first 20 apps, rules, policies and "
-            "global plugins, and is empty once the rollout is complete."
-        ),
+        description=("Present only with `?diff=true`. Covers the first 20 records."),
     )
 
 

@@ -13,7 +13,7 @@ from typing import Final
 
 from smartgw.base.errors import ERROR_SPECS, Reason
 from smartgw.control.health.heartbeat import UpstreamGroup
-from smartgw.control.live_status import HOST_FAULTS, HOST_REASONS, LiveState, Status, Wake
+from smartgw.control.live_status import HOST_FAULTS, HOST_REASONS, Action, LiveState, Status, Wake
 from smartgw.features.apps.expansion import MissingPolicy
 from smartgw.features.apps.placement import move_command
 from smartgw.features.apps.queries import (
@@ -73,7 +73,7 @@ _FAILURES: Final = {
 _TEXTS: Final[dict[AppReason, tuple[str, str]]] = {
     "tenant_suspended": (
         'Tenant "{tenant}" is suspended.',
-        "The operator can resume it: smartgw tenants resume {tenant}",
+        "Resume the tenant: smartgw tenants resume {tenant}",
     ),
     "app_suspended": ('App "{app}" is suspended.', "Run: smartgw apps resume {quoted}"),
     "app_retired": ('App "{app}" is retired.', "Run: smartgw apps resume {quoted}"),
@@ -157,7 +157,10 @@ _TEXTS: Final[dict[AppReason, tuple[str, str]]] = {
         "The upstream URL is unreachable, or fails its health check.",
         "Check the upstream server. For details: smartgw explain {quoted}",
     ),
-    "deployment_down": ("Its shared deployment is unavailable.", "Contact the operator."),
+    "deployment_down": (
+        "Its shared deployment is unavailable.",
+        "Check the app that serves the deployment: smartgw explain {quoted}",
+    ),
     "fixed_error": (
         "The app's rules answer with status {code}.",
         "To review them: smartgw apps rules show {quoted}",
@@ -172,8 +175,28 @@ _TEXTS: Final[dict[AppReason, tuple[str, str]]] = {
     ),
 }
 """The message and the next step for each reason."""
+_PLATFORM_FAULT: Final = "The cause is on the platform's side, so contact support if this lasts."
+_TENANT_STEPS: Final[Mapping[AppReason, str]] = {
+    **dict.fromkeys(("tenant_suspended", "app_suspended"), "To have it resumed, contact support."),
+    "app_moving": "Wait until the move has finished, and contact support if this lasts.",
+    "hosts_drained": "The platform has drained them, so contact support if this lasts.",
+    **dict.fromkeys(
+        (
+            "deployment_down",
+            "hosts_unknown",
+            "owner_unlisted",
+            "owner_unreachable",
+            "policy_rejected",
+            "rules_unreadable",
+        ),
+        _PLATFORM_FAULT,
+    ),
+}
+"""Replaces the next steps that only the operator can take."""
 _STEPS_WITHOUT_QUORUM: Final[Mapping[str | None, str]] = {
-    "owner_unreachable": f"The app cannot move while changes are blocked. {FOR_TENANTS.next}",
+    "owner_unreachable": (
+        "The app cannot move while changes are blocked. For the ways to continue: smartgw status"
+    ),
     **dict.fromkeys(
         ("no_hosts", "no_hosts_in_owner"),
         "Start its host. New hosts cannot join while changes are blocked.",
@@ -208,7 +231,26 @@ def fault(
     """Return the status for a reason. As everywhere in this module, the caller sets `since`."""
     facts |= {"app": app_id, "quoted": shlex.quote(app_id)}
     message, next_step = (text.format_map(facts) for text in _TEXTS[reason])
-    return Status(state=state, reason=reason, message=message, next_step=next_step, since=0)
+    return Status(
+        state=state,
+        reason=reason,
+        message=message,
+        next_step=next_step,
+        tenant_step=_TENANT_STEPS.get(reason),
+        action=_action(reason, app_id, str(facts.get("tenant"))),
+        since=0,
+    )
+
+
+def _action(reason: AppReason, app_id: str, tenant: str) -> Action | None:
+    match reason:
+        case "no_hosts":
+            return Action("add_host", app_id)
+        case "app_suspended" | "app_retired":
+            return Action("resume_app", app_id, needs_operator=reason == "app_suspended")
+        case "tenant_suspended":
+            return Action("resume_tenant", tenant, needs_operator=True)
+    return None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -245,7 +287,8 @@ def serving_status(app: App, destinations: Sequence[RouteOrModel] | None, facts:
     """
     status = _all_destinations(app, destinations, facts)
     if not facts.has_quorum and (step := _STEPS_WITHOUT_QUORUM.get(status.reason)):
-        return replace(status, next_step=step)
+        for_tenant = FOR_TENANTS.next if status.tenant_step else None
+        return replace(status, next_step=step, tenant_step=for_tenant, action=None)
     return status
 
 
@@ -469,7 +512,7 @@ def _hosts(app: App, target: Hosts, facts: Facts, *, is_deployed: bool) -> Statu
         return replace(
             fault("owner_unlisted", app.app_id, LiveState.READ_ONLY, cluster="", move=""),
             message=f'Writes to "{app.app_id}" fail, because its owner is unknown.',
-            next_step="An operator must restore the cluster directory.",
+            next_step="Restore the cluster directory.",
         )
     elif owner in facts.unreachable:
         status = _owner_unreachable(app, owner, candidates, facts)
@@ -482,7 +525,7 @@ def _hosts(app: App, target: Hosts, facts: Facts, *, is_deployed: bool) -> Statu
         if reason == "no_hosts_in_owner":
             move = f"Move the app to {min(others)} if its data is up to date there."
             stay = f"Otherwise, it needs a host in {owner}. {status.next_step}"
-            status = replace(status, next_step=f"{move} {stay}")
+            status = replace(status, next_step=f"{move} {stay}", tenant_step=status.next_step)
         return replace(
             status,
             state=LiveState.READ_ONLY,

@@ -13,7 +13,7 @@ from typing import Final
 from smartgw.base import slices, startup
 from smartgw.control.context import Context
 from smartgw.control.health.summary import ImpairedApps
-from smartgw.control.live_status import LiveState, LostApps, Status, Transition, Wake
+from smartgw.control.live_status import LiveState, LostApps, Reader, Status, Transition, Wake
 from smartgw.features.apps.going_back import CLOSED_RECORDS
 from smartgw.features.apps.queries import (
     REASSIGNED,
@@ -126,7 +126,6 @@ class AppStatuses:
         self._still_down: dict[str, float] = {}
         """Like `_down_since`, until the router can serve the app."""
         self._resume_until = 0.0
-        context.monitor.app_checks.append(self.impaired)
 
     def start(self, tasks: Tasks) -> None:
         """Start following hosts and clusters."""
@@ -230,8 +229,9 @@ class AppStatuses:
                 if kind := problem_of(status):
                     by_problem[kind.id].append(app_id)
         found.sort(key=lambda item: (_WORST_FIRST.index(item[1].state), item[0]))
+        reader = Reader.OPERATOR if tenants is None else Reader.TENANT
         return ImpairedApps(
-            worst=[(app_id, status.view()) for app_id, status in found[:_MAX_IMPAIRED]],
+            worst=[(app_id, status.view(reader)) for app_id, status in found[:_MAX_IMPAIRED]],
             total=total,
             by_problem=by_problem,
             is_complete=self._has_checked_all,

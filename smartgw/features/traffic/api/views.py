@@ -15,7 +15,7 @@ from smartgw.base.permissions import DEFAULT_TENANT, Permissions
 from smartgw.control.api.models import Model, TableQuery
 from smartgw.control.api.responses import bad_parameter, unknown
 from smartgw.control.context import Context
-from smartgw.control.live_status import LiveState, Status
+from smartgw.control.live_status import LiveState, Reader, Status
 from smartgw.features.apps.api.access import AccessReader
 from smartgw.features.apps.queries import app_at, get_app
 from smartgw.features.apps.records import App
@@ -276,7 +276,9 @@ class View:
             "state": None if record is None else record.state.value,
             "url": app_url(app_id, self._state, self._context.settings) or None,
             "owner": self._context.apps.owner(app_id),
-            "status": self._context.extensions.statuses.app(app_id).view(),
+            "status": self._context.extensions.statuses.app(app_id).view(
+                Reader.of(self._permissions)
+            ),
             "hosts": self._hosts.by_app.get(app_id, _NO_HOSTS).as_json(),
             "stats": self._stats(traffic),
         }

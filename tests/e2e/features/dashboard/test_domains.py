@@ -5,6 +5,7 @@ The gateway hosts the zone `example.com`, and the tests copy the records from th
 
 import time
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
@@ -12,7 +13,7 @@ from smartgw_certs.local import new_local_ca
 from tests.support.api.issuer import token
 from tests.support.browsers.browser import Chromium
 from tests.support.browsers.dashboard import PHONE_WIDTH, Dashboard, open_dashboard
-from tests.support.certs.chains import leaf
+from tests.support.certs.chains import authority, leaf
 from tests.support.clients.tls import shared_ca
 from tests.support.domains.site import ZONE, Site, run_site
 from tests.support.gateways.gateway import wait_until
@@ -104,6 +105,7 @@ async def test_a_wrong_record_is_explained(site: Site, chromium: Chromium) -> No
         await dashboard.emulate(PHONE_WIDTH, "dark")
         await dashboard.assert_accessible()
         await dashboard.click("Remove")
+        await dashboard.wait_text("smartgw domains delete", "dialog")
         site.run_command(await dashboard.text("dialog .cli code"))
         await dashboard.click("Cancel")
         await dashboard.click("Add again")
@@ -239,3 +241,85 @@ async def test_a_wildcard_goes_live_with_the_records_shown(site: Site, chromium:
         await dashboard.click("Renew")
         await dashboard.click("Order certificate")
         await dashboard.wait_text("Renewal failed")
+
+
+def go_live(site: Site, app: str, domain: str, **body: str) -> None:
+    path = f"apps/{app}/domains/{domain}"
+    record = site.platform.call_ok("PUT", path, body)["records"][0]
+    site.set_record(record["type"], record["host"], f"{record['value']}.")
+    site.platform.call_ok("POST", f"{path}/check")
+    wait_until(lambda: site.is_trusted(domain, site.pebble.root()))
+
+
+async def test_a_redirect_says_where_visitors_end_up(
+    site: Site, chromium: Chromium, tmp_path: Path
+) -> None:
+    target, source = "target.example.com", "source.example.com"
+    go_live(site, "shop", target)
+    go_live(site, "shop", source, redirect_to=target)
+    target_page, source_page = (f"apps/shop/domains/{name}" for name in (target, source))
+    async with open_dashboard(chromium, site.platform.gateway, ACME, route=source_page) as page:
+        await page.wait_text(f"Visitors are redirected to {target}.", ".notice.tone-ok")
+        site.platform.call_ok("PUT", target_page, {"mapped": False})
+        await page.wait_text("where they get an error", ".notice.tone-neutral")
+        await page.go(target_page)
+        await page.wait_text("Paused", ".page-heading .tone-neutral")
+        assert "contact support" not in await page.text()
+        await page.screenshot(tmp_path / "paused.png")
+        await page.go("")
+        await page.wait_text("1 domain is paused.", ".notice.tone-neutral")
+        await page.go(target_page)
+        await page.click(f"Remove {target}")
+        await page.wait_text(f"{source} redirects to {target}", "dialog")
+        await page.screenshot(tmp_path / "remove.png")
+        await page.click("Remove domain")
+        await page.wait_dialog_closed()
+        await page.go(source_page)
+        await page.wait_text("They are not redirected")
+    assert not site.platform.call_ok("GET", source_page)["redirect_active"]
+
+
+async def test_each_reader_gets_a_step_that_they_can_take(
+    site: Site, chromium: Chromium, tmp_path: Path
+) -> None:
+    platform, owner = site.platform, token(tenants=["initech"], exp=1 << 34)
+    route = "apps/empty/domains/empty.example.com"
+    platform.call_ok("PUT", "apps/empty", {}, owner)
+    go_live(site, "empty", "empty.example.com")
+    async with open_dashboard(chromium, platform.gateway, route=route) as dashboard:
+        await dashboard.wait_text("Connect a host", "main .notice")
+        assert "contact support" not in await dashboard.text()
+        assert "contact support" in platform.call_ok("GET", route)["status"]["next_step"]
+        platform.call_ok("PUT", "tenants/initech", {"suspended": True})
+        await dashboard.wait_text("Resume tenant", "main .notice.tone-neutral")
+        await dashboard.screenshot(tmp_path / "operator.png")
+        await dashboard.go("")
+        await dashboard.wait_text("1 app is suspended.")
+        assert "Nothing is wrong" not in await dashboard.text()
+        await dashboard.screenshot(tmp_path / "overview.png")
+    async with open_dashboard(chromium, platform.gateway, owner) as dashboard:
+        await dashboard.wait_text("Suspended", "main tbody .tone-neutral")
+        for page in (route, "apps/empty"):
+            await dashboard.go(page)
+            await dashboard.wait_text("To have it resumed, contact support.")
+        await dashboard.assert_never_received("tenants resume", "resume_tenant")
+
+
+async def test_a_certificate_that_expires_this_week_is_not_green(
+    site: Site, chromium: Chromium, tmp_path: Path
+) -> None:
+    body = leaf("soon.test", authority("Office"), days=(-1, 2)).body() | {"renew": False}
+    site.platform.call_ok("PUT", "certificates/soon.test", body)
+    route = "certificates?match=soon.test"
+    async with open_dashboard(chromium, site.platform.gateway, route=route) as dashboard:
+        await dashboard.wait_text("Expires soon", "tbody .tone-warning")
+        await dashboard.screenshot(tmp_path / "certificates.png")
+
+
+async def test_a_sleeping_app_looks_chosen(site: Site, chromium: Chromium, tmp_path: Path) -> None:
+    owner = token(tenants=["hooli"], exp=1 << 34)
+    site.platform.call_ok("PUT", "apps/preview", {"sleep_after": 900}, owner)
+    async with open_dashboard(chromium, site.platform.gateway, owner) as dashboard:
+        await dashboard.wait_text("1 app is sleeping. Nothing has failed.", ".notice.tone-neutral")
+        await dashboard.wait_text("Sleeping", "main tbody .tone-neutral")
+        await dashboard.screenshot(tmp_path / "sleeping.png")

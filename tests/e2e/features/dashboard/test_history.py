@@ -79,7 +79,8 @@ async def test_an_aborted_edit_is_corrected_promoted_and_undone(federation, chro
     wait_until(lambda: aborted.fetch()["has_edit"])
     async with open_dashboard(chromium, gateway, TENANT, route=f"apps/{app}/rules") as dashboard:
         await dashboard.click(f"rollout {aborted.id}")
-        await dashboard.wait_text('"tpyo"', "main .diff-added")
+        await dashboard.wait_text('= "tpyo"', "main .diff")
+        assert not await dashboard.text("main .step-failed, main .tone-warning")
         await dashboard.click(f"Edit and try again: rules of {app}")
         assert tomllib.loads(await dashboard.value("Rules (TOML)")) == marked_rules("tpyo")
         await dashboard.fill("Rules (TOML)", format_rules(marked_rules("new")))
@@ -94,6 +95,7 @@ async def test_an_aborted_edit_is_corrected_promoted_and_undone(federation, chro
         await confirm(dashboard, "Roll back", f"Change the rules of app {app}")
         await dashboard.wait_text("completed, and then undone by change", "main")
         assert not await dashboard.can_click("Roll back")
+        await dashboard.wait_text('= "new"', "main .diff")
         await dashboard.go(f"apps/{app}/changes")
         await dashboard.wait_text("Undone", "main")
         assert not await dashboard.can_click("Roll back", within="Aborted rollout")
@@ -112,6 +114,8 @@ async def test_earlier_requests_do_not_count_for_a_wave(federation, chromium, ap
         await dashboard.go(f"apps/{app}/rules")
         await dashboard.wait_text("New rules are being rolled out")
         assert not await dashboard.can_click("Split traffic")
+        await dashboard.click("Edit rules")
+        await dashboard.wait_text("cannot be changed until their rollout has ended")
     rollout.wait_for_state("rolled_back", "abort")
 
 
@@ -136,6 +140,11 @@ async def test_a_split_shows_where_requests_really_go(federation, chromium, app)
         federation.host("c1", app, version="2.0")
         await dashboard.wait_no_text("no host is healthy", "main")
         await dashboard.wait_text("v2 50%", "main")
+        await dashboard.go(f"apps/{app}")
+        await dashboard.wait_text("status 503", "main .item-list")
+        call(gateway, "PUT", f"apps/{app}/rules", {"plugins": [{"respond": {"status": 503}}]})
+        await dashboard.go(f"apps?match={app}")
+        await dashboard.wait_text("Closed", "main tbody")
 
 
 async def test_a_deleted_app_is_restored_from_its_page(federation, chromium):
@@ -188,6 +197,38 @@ async def test_an_apps_changes_name_people_and_automatic_rollbacks(federation, c
                 f"Removed anna from policy acme/{app}",
             ):
                 await dashboard.wait_text(row, "main")
+
+
+async def test_rolling_back_a_password_says_what_happens(federation, chromium, tmp_path):
+    gateway = federation.gateways["c1"]
+    hashes = [hash_password(b"password", bytes([number]) * 16) for number in range(3)]
+
+    def set_people(**users):
+        policy = {"plugins": [{"sign_in": {"users": users}}]}
+        assert reason(call(gateway, "PUT", "policies/crew?tenant=acme", policy)) is None
+        return call(gateway, "GET", "changes?match=acme/crew")["changes"][0]["request_id"]
+
+    set_people(bo=hashes[0])
+    reset = set_people(bo=hashes[1])
+    set_people(bo=hashes[1], cy=hashes[0])
+    async with open_dashboard(chromium, gateway, TENANT, route=f"changes/{reset}") as dashboard:
+        await dashboard.wait_text("so does any session that began with it", "main")
+        await dashboard.wait_text('sign_in = { users = { bo = "hidden:', "main .diff")
+        await dashboard.click("Roll back")
+        await dashboard.wait_text("Reset the password of bo in policy acme/crew.", DIALOG)
+        assert "$scrypt" not in await dashboard.text()
+        await dashboard.screenshot(tmp_path / "rollback.png")
+        await dashboard.click("Roll back")
+        await dashboard.wait_text("has already undone it", "main")
+        (plugin,) = call(gateway, "GET", "policies/crew?tenant=acme")["plugins"]
+        assert plugin["sign_in"]["users"] == {"bo": hashes[0], "cy": hashes[0]}
+
+        overwritten = set_people(bo=hashes[1], cy=hashes[0])
+        set_people(bo=hashes[2], cy=hashes[0])
+        await dashboard.go(f"changes/{overwritten}")
+        await dashboard.wait_text("because a later change restricted it", "main")
+        assert not await dashboard.can_click("Roll back")
+        await dashboard.screenshot(tmp_path / "refused.png")
 
 
 async def test_the_history_is_the_same_after_a_restart(federation, chromium, app, capsys):

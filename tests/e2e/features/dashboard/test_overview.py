@@ -200,10 +200,19 @@ async def test_an_app_is_added_and_its_host_arrives(
                 wait_until(lambda: gateway.request(f"{app}.{BASE_DOMAIN}").status == 200)
                 await assert_accessible(dashboard)
 
-                await dashboard.click("Revoke")
-                await dashboard.wait_text("are disconnected", DIALOG)
-                await dashboard.click("Revoke token")
+                if user == "operator":
+                    (host,) = call(gateway, "GET", f"hosts?app={app}")["hosts"]
+                    await dashboard.go(f"hosts/{host['host_id']}")
+                    await dashboard.click(f"Revoke {host['host_id']}")
+                    await dashboard.click("Revoke host")
+                    await dashboard.wait_dialog_closed()
+                    await dashboard.go(f"apps/{app}/connect")
+                else:
+                    await dashboard.click("Revoke")
+                    await dashboard.wait_text("are disconnected", DIALOG)
+                    await dashboard.click("Revoke token")
                 await dashboard.wait_text("Create join command")
+                assert "0 of 1" not in await dashboard.text("main")
                 wait_until(lambda: gateway.request(f"{app}.{BASE_DOMAIN}").status == 503)
 
 

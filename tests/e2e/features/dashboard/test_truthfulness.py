@@ -188,6 +188,10 @@ async def test_requests_are_listed_by_relevance_and_explained(
         await dashboard.click("Explain", within="GET /first")
         await dashboard.wait_text("What to do", DIALOG)
         assert "detail" not in await dashboard.text(DIALOG)
+        assert "Why this request got 503" in await dashboard.text(DIALOG)
+        await dashboard.click("Close")
+        await dashboard.go(f"apps/{app}")
+        await dashboard.wait_text("Gateway errors in the last minute: 2 ", "main")
 
 
 async def test_a_past_request_is_explained_by_the_route_that_it_took(

@@ -1,6 +1,5 @@
 """Editing rules, splitting traffic, rollouts, rollbacks and app settings in the browser."""
 
-import json
 import re
 import shlex
 import tomllib
@@ -459,16 +458,15 @@ async def test_shown_commands_have_the_same_effect(
 
 
 async def test_diff_reproduces_both_documents(app: App) -> None:
-    """For random documents, the diff's lines add up to each side, and formatting loses nothing."""
+    """For random documents, the diff's lines add up to each side."""
     script = """
-    import("./dashboard/ui/diff-lines.js").then(({ diffLines, formatJson }) => {
+    import("./dashboard/ui/diff-lines.js").then(({ diffLines }) => {
       let seed = 1;
       const random = (limit) => (seed = (seed * 48271) % 2147483647) % limit;
       const lines = () => Array.from({ length: random(30) }, () => `line ${random(3)}`);
       return Array.from({ length: 200 }, () => {
         const [before, after] = [lines(), lines()];
-        const value = { list: [before, {}, [null]], nested: { 'a"b': { after, empty: [] } } };
-        return { before, after, rows: diffLines(before, after), value, text: formatJson(value) };
+        return { before, after, rows: diffLines(before, after) };
       });
     })
     """
@@ -476,7 +474,6 @@ async def test_diff_reproduces_both_documents(app: App) -> None:
         cases = await dashboard.page.evaluate(script)
     for case in cases:
         before, after = case["before"], case["after"]
-        assert json.loads(case["text"]) == case["value"]
         for row in case["rows"]:
             if row["kind"] == "skipped":
                 assert before[: row["count"]] == after[: row["count"]]

@@ -54,4 +54,4 @@ async def test_a_read_is_not_called_a_change() -> None:
 async def test_other_callers_learn_no_machine_names(caller: Caller | None) -> None:
     text = await message(StateUnavailable("JetStream"), caller)
     assert "gw-1" not in text
-    assert text.endswith("ask the operator to take over.")
+    assert text.endswith("contact support if this lasts.")

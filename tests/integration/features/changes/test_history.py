@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import tomllib
 
 import pytest
 
@@ -273,3 +274,37 @@ async def test_a_list_leaves_the_check_of_a_large_change_to_its_own_page(monkeyp
         assert large["rollback"] is None
         (detail,) = (await gateway.ok(f"GET changes/{large['request_id']}"))["changes"]
         assert detail["rollback"]["possible"]
+
+
+async def test_a_diff_outlasts_its_rollback_and_stays_with_its_tenant():
+    async with in_process_gateway({}) as gateway:
+        await gateway.ok("PUT apps/notes", {"tenant": "acme"})
+        await gateway.ok("PUT apps/notes/rules", RULES)
+        change = (await rows(gateway))[-1]
+        await gateway.ok("POST rollbacks", {"generation": change["generation"]})
+        line = f"GET changes/{change['request_id']}?diff=true"
+        (detail,) = (await gateway.call(line, token=ACME)).body["changes"]
+        (record,) = detail["diff"]
+        assert (record["text"]["before"], tomllib.loads(record["text"]["after"])) == ("", RULES)
+        assert (await gateway.call(line, token=issuer.token(tenants=["rival"]))).status == 404
+
+
+async def test_rolling_back_a_removal_keeps_later_removals():
+    async with in_process_gateway({}) as gateway:
+        await set_people(gateway, ann=HASHES[0], bo=HASHES[0], cy=HASHES[0])
+        await set_people(gateway, ann=HASHES[0], cy=HASHES[0])
+        await set_people(gateway, ann=HASHES[1])
+        removal = (await rows(gateway, "match=removed%20bo"))[-1]
+        assert removal["rollback"]["effect"] == "Add bo to policy acme/notes"
+        assert "so does any session" in removal["rollback"]["warnings"][0]
+        await gateway.ok("POST rollbacks", {"generation": removal["generation"]})
+        (plugin,) = (await gateway.ok("GET policies/notes?tenant=acme"))["plugins"]
+        assert [each["users"] for each in plugin.values()] == [{"ann": HASHES[1], "bo": HASHES[0]}]
+
+
+async def test_a_staged_rollout_at_one_gateway_keeps_its_name():
+    async with in_process_gateway({}) as gateway:
+        await gateway.ok("PUT apps/notes", {})
+        change = {"rules": {"notes": RULES}, "rollout": "staged"}
+        rollout = (await gateway.ok("POST changes", change))["rollout"]
+        assert (rollout["strategy"]["strategy"], rollout["waves"]) == ("staged", 3)

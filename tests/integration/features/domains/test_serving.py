@@ -277,3 +277,15 @@ async def test_sessions_cannot_store_idempotent_responses_without_limit(gateway,
         )
         statuses.append(response.status)
     assert statuses == [201, 429]
+
+
+async def test_only_the_operator_is_told_how_to_raise_a_quota(gateway):
+    await gateway.ok("PUT tenants/small", {"quotas": {"domains": 0}})
+    await gateway.ok("PUT apps/tiny", {"tenant": "small"})
+    line = "PUT apps/tiny/domains/tiny.example.com"
+    for token, advice in (
+        ("", "raise the limit: smartgw tenants set small --quota domains=N"),
+        (issuing.token(tenants=["small"]), "ask support for a higher limit."),
+    ):
+        refused = await gateway.call(line, {}, token=token)
+        assert refused.body["error"]["message"].endswith(advice)

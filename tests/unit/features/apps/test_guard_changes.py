@@ -10,7 +10,12 @@ from hypothesis import strategies as st
 
 from smartgw.features.apps.effects import app_effects
 from smartgw.features.apps.exposure import AccessLevel, app_access, direct_access
-from smartgw.features.apps.guard_changes import AutomaticNames, GuardChange, compare_rules
+from smartgw.features.apps.guard_changes import (
+    AutomaticNames,
+    GuardChange,
+    _guard_noun,
+    compare_rules,
+)
 from smartgw.features.apps.queries import get_rules
 from smartgw.features.apps.records import App, RulesHead, app_key, rules_key
 from smartgw.features.apps.rule_effects import rule_effects
@@ -307,7 +312,7 @@ def test_large_rules_can_be_edited_and_stop_at_the_work_limit() -> None:
 def test_only_widening_a_guard_is_reported(name: str, strict: Any, loose: Any) -> None:
     old, new = ([{**ADMIN, "plugins": [{name: each}]}] for each in (strict, loose))
     assert changes(old, new) == [
-        (f"the changed guard {name} of shop may admit more callers to route admin", False)
+        (f"the changed {_guard_noun(name)} of shop may admit more callers to route admin", False)
     ]
     assert not changes(new, old)
 
@@ -321,7 +326,7 @@ def test_only_widening_a_guard_is_reported(name: str, strict: Any, loose: Any) -
 )
 def test_any_change_to_an_opaque_guard_is_reported(name: str, old: Any, new: Any) -> None:
     assert changes({"plugins": [{name: old}]}, {"plugins": [{name: new}]}) == [
-        (f"the changed guard {name} of shop may admit more callers", False)
+        (f"the changed {_guard_noun(name)} of shop may admit more callers", False)
     ]
 
 
@@ -336,7 +341,8 @@ def test_any_change_to_an_opaque_guard_is_reported(name: str, old: Any, new: Any
 )
 def test_opening_a_guard_to_everyone_counts_as_losing_it(name: str, old: Any, new: Any) -> None:
     message = (
-        f"the changed guard {name} of shop admits anyone; for example, GET / would become public"
+        f"the changed {_guard_noun(name)} of shop admits anyone; "
+        "for example, GET / would become public"
     )
     assert changes({"plugins": [{name: old}]}, {"plugins": [{name: new}]}) == [(message, True)]
 

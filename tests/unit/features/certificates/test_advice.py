@@ -32,7 +32,7 @@ def advice(reason: str, *, for_operator: bool = False) -> str:
 def test_only_the_operator_reads_details_about_the_platform(reason: str, fix: str) -> None:
     assert "SECRET" not in advice(reason)
     assert fix in advice(reason)
-    assert reason in advice(reason, for_operator=True)
+    assert "SECRET" in advice(reason, for_operator=True)
     assert "the operator" not in advice(reason, for_operator=True)
 
 
@@ -45,7 +45,26 @@ def test_a_name_that_cannot_be_validated_can_get_an_upload() -> None:
     ["http_unreachable: 2001:db8::1: network is unreachable", "unauthorized: No TXT records found"],
 )
 def test_the_owner_reads_what_was_observed_at_the_domain(reason: str) -> None:
-    assert reason in advice(reason)
+    assert f"({reason.partition(': ')[2]})" in advice(reason)
+
+
+@pytest.mark.parametrize("for_operator", [False, True])
+@pytest.mark.parametrize("code", FIXES)
+def test_every_failure_is_put_into_words(code: str, for_operator: bool) -> None:
+    message = advice(code, for_operator=for_operator).partition(" UTC. ")[0]
+    assert not re.search(r"_|[a-z][A-Z]|\(", message)
+
+
+@pytest.mark.parametrize(
+    ("lifetime", "managed", "state"),
+    [(30, False, "degraded"), (30, True, "live"), (7, False, "live")],
+)
+def test_a_person_gets_a_week_to_replace_a_certificate(
+    lifetime: int, managed: bool, state: str
+) -> None:
+    coverage = Coverage(not_before=1, not_after=lifetime * 86_400, managed=managed)
+    now = (lifetime - 6) * 86_400
+    assert check_certificate(coverage, Routing(), added=0, now=now).state == state
 
 
 @pytest.mark.parametrize("for_operator", [False, True])

@@ -204,7 +204,7 @@ def test_status(case: Case) -> None:
     blocked = replace(facts, has_quorum=False)
     step = serving_status(case.app, destinations(case.app, document), blocked).next_step or ""
     for command in step.split("smartgw ")[1:]:
-        assert command == "hosts" or command.startswith(("explain", "apps rules show"))
+        assert command in ("hosts", "status") or command.startswith(("explain", "apps rules show"))
 
 
 @pytest.mark.parametrize(

@@ -1,36 +1,11 @@
-// Formats JSON and compares it line by line.
+// Compares texts line by line.
 
 /** @typedef {{kind: "same" | "removed" | "added", text: string}} DiffLine */
 /** @typedef {DiffLine | {kind: "skipped", count: number}} DiffRow */
 
-const MAX_INLINE_LENGTH = 60;
 const CONTEXT_LINES = 3;
 /** Limits the memory for one comparison. Larger edits are shown as one replaced block. */
 const MAX_TABLE_CELLS = 4_000_000;
-
-/**
- * Formats a value as indented JSON, keeping short lists and objects on one line.
- * @param {any} value
- * @param {string} [indent]
- * @returns {string}
- */
-export function formatJson(value, indent = "") {
-  if (value === null || typeof value !== "object") return JSON.stringify(value);
-  const isList = Array.isArray(value);
-  const inner = `${indent}  `;
-  const items = Object.entries(value).map(([name, item]) => {
-    const prefix = isList ? "" : `${JSON.stringify(name)}: `;
-    return prefix + formatJson(item, inner);
-  });
-  const [open, close] = isList ? "[]" : "{}";
-  if (items.length === 0) return open + close;
-  const inline = isList ? `[${items.join(", ")}]` : `{ ${items.join(", ")} }`;
-  const isDeep =
-    indent.length > 2 || Object.values(value).every((item) => typeof item !== "object");
-  if (indent && isDeep && inline.length <= MAX_INLINE_LENGTH && !inline.includes("\n"))
-    return inline;
-  return `${open}\n${inner}${items.join(`,\n${inner}`)}\n${indent}${close}`;
-}
 
 /**
  * Compares two lists of lines, and replaces long unchanged stretches with their length.

@@ -1,5 +1,5 @@
-// Shows the difference between two texts or JSON values.
-import { diffLines, formatJson } from "./diff-lines.js";
+// Shows the difference between two texts.
+import { diffLines } from "./diff-lines.js";
 import { html, loadStyles } from "./index.js";
 
 loadStyles(new URL("./diff.css", import.meta.url));
@@ -8,8 +8,8 @@ const SIGNS = { same: " ", removed: "-", added: "+" };
 
 /**
  * Shows added and removed lines with their context.
- * @param {unknown} before Null if the value did not exist.
- * @param {unknown} after Null if the value was deleted.
+ * @param {string} before
+ * @param {string} after
  * @param {string} [title] The name of the value, such as "rules/shop".
  */
 export function diff(before, after, title = "Changes") {
@@ -27,10 +27,14 @@ export function diff(before, after, title = "Changes") {
   </figure>`;
 }
 
-/** @param {unknown} value */
-function linesOf(value) {
-  if (typeof value === "string") return value ? value.trimEnd().split("\n") : [];
-  return value === null || value === undefined ? [] : formatJson(value).split("\n");
+/** @param {{record: string, text: {before: string, after: string}}} item As the gateway formats it. */
+export function recordDiff({ record, text }) {
+  return diff(text.before, text.after, record);
+}
+
+/** @param {string} text */
+function linesOf(text) {
+  return text ? text.trimEnd().split("\n") : [];
 }
 
 /** @param {import("./diff-lines.js").DiffRow} row */

@@ -17,6 +17,7 @@ const STEP_STATES = {
   done: { icon: "check-circle-fill", label: "Done" },
   current: { icon: "hourglass-split", label: "In progress" },
   failed: { icon: "x-octagon-fill", label: "Failed" },
+  undone: { icon: "dash-circle", label: "Undone" },
   pending: { icon: "circle", label: "Not started" },
 };
 
@@ -29,7 +30,7 @@ export function badge(tone, text) {
 }
 
 /** @type {Record<string, string>} */
-export const STATUS_TONES = {
+const STATUS_TONES = {
   live: "ok",
   degraded: "warning",
   pending: "info",
@@ -37,12 +38,17 @@ export const STATUS_TONES = {
   down: "critical",
 };
 
-/** @param {{state: string}} status The `status` of an app or a hostname. */
-export function statusBadge({ state }) {
-  return badge(
-    STATUS_TONES[state] ?? "neutral",
-    state === "read_only" ? "Read-only" : humanize(state),
-  );
+/** @typedef {{state: string, label?: string, chosen?: boolean}} Status Of an app or a hostname. */
+
+/** @param {Status} status */
+export function statusTone({ state, chosen }) {
+  return (!chosen && STATUS_TONES[state]) || "neutral";
+}
+
+/** @param {Status} status */
+export function statusBadge(status) {
+  const { state, label = state === "read_only" ? "Read-only" : humanize(state) } = status;
+  return badge(statusTone(status), label);
 }
 
 /** @type {Record<string, import("./icon.js").IconName>} */
@@ -53,10 +59,10 @@ const ACCESS_ICONS = {
   internal: "hdd-stack",
 };
 
-/** @param {{level: string, message: string}} access The `access` of an app. */
-export function accessBadge({ level, message }) {
+/** @param {{level: string, label: string, message: string}} access The `access` of an app. */
+export function accessBadge({ level, label, message }) {
   const tone = level.endsWith("public") ? "info" : "neutral";
-  return html`<span class="status tone-${tone}" title=${message}>${icon(ACCESS_ICONS[level])}${humanize(level)}</span>`;
+  return html`<span class="status tone-${tone}" title=${message}>${icon(ACCESS_ICONS[level])}${label}</span>`;
 }
 
 /**
@@ -84,7 +90,7 @@ export function coverageNote(coverage) {
 /**
  * The progress of a task that has several stages.
  * @param {{title: unknown, state: string, body?: unknown}[]} items
- *   `state` is "done", "current", "failed" or "pending".
+ *   `state` is "done", "current", "failed", "undone" or "pending".
  */
 export function steps(items) {
   const rows = items.map(

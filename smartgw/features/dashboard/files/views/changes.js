@@ -1,7 +1,7 @@
 // The change history of the installation or of one app, and the page of one change.
-import { ApiError, get, path, send } from "../core/api.js";
+import { get, path } from "../core/api.js";
 import { href } from "../core/router.js";
-import { diff } from "../ui/diff.js";
+import { recordDiff } from "../ui/diff.js";
 import {
   badge,
   card,
@@ -30,7 +30,7 @@ const STATUSES = {
 export default {
   title: ({ params }) => (params.id ? "Change" : "Changes"),
   interval: 10_000,
-  load: (route) => (route.params.id ? loadChange(route.params.id) : loadList(route)),
+  load: (route) => (route.params.id ? loadChange(route.params) : loadList(route)),
   render(data, { params }) {
     if (params.id) return changePage(data);
     if (params.app) return changeTable(data);
@@ -47,60 +47,15 @@ async function loadList(route) {
   return get("changes", { app: route.params.app, match, cursor, limit, rollback: "true" });
 }
 
-/** @param {string} requestId */
-async function loadChange(requestId) {
-  const { changes } = await get(path`changes/${requestId}`);
-  const { generation } = changes.at(-1);
-  const needsDocuments = generation !== null && changes.some(hasDigests);
-  return { changes, documents: needsDocuments ? await rulesDocuments(generation) : [] };
-}
+/** @type {WeakMap<object, any[]>} A diff can be large, so it is loaded once per visit. */
+const diffs = new WeakMap();
 
-/**
- * Returns the rules before and after a change. The history has only digests of rules, but the
- * preview of a rollback has the documents, as long as they have not been changed again.
- * @param {number} generation
- */
-async function rulesDocuments(generation) {
-  try {
-    const { changed } = await send("POST", "rollbacks", { body: { generation, dry_run: true } });
-    return changed
-      .filter((/** @type {any} */ item) => /^(rules\/|plugins$)/.test(item.record))
-      .map((/** @type {any} */ item) => ({
-        record: item.record,
-        before: item.after,
-        after: item.before,
-      }));
-  } catch (error) {
-    if (error instanceof ApiError && [403, 404, 409].includes(error.status)) return [];
-    throw error;
-  }
-}
-
-/**
- * Returns the values before and after a change, for each record.
- * @param {any} change
- * @returns {{record: string, before: any, after: any}[]}
- */
-function recordsOf({ action, subject, before, after, truncated }) {
-  // The end of a rollout has no values of its own.
-  if (truncated || action === "rollout.rolled_back") return [];
-  const hasManyRecords = action.startsWith("change.") || action === "rollout.create";
-  if (!hasManyRecords) return [{ record: subject, before, after }];
-  return Object.keys(before ?? {}).map((record) => ({
-    record,
-    before: before[record],
-    after: after[record],
-  }));
-}
-
-/** @param {{before: any, after: any}} record */
-function isDigest({ before, after }) {
-  return Boolean(before?.digest ?? after?.digest);
-}
-
-/** @param {any} change */
-function hasDigests(change) {
-  return change.truncated || recordsOf(change).some(isDigest);
+/** @param {Record<string, string>} params */
+async function loadChange(params) {
+  const { changes } = await get(path`changes/${params.id}`, { diff: !diffs.has(params) });
+  const records = changes.flatMap((/** @type {any} */ change) => change.diff ?? []);
+  if (records.length) diffs.set(params, records);
+  return { changes, records: diffs.get(params) ?? [] };
 }
 
 /** @param {{changes: any[], found: number, next_cursor: string | null, complete: boolean}} data */
@@ -148,8 +103,8 @@ function statusBadge({ status, undone_by: undoneBy }) {
     ${undoneBy ? html`<div class="cell-note">by change ${undoneBy}</div>` : nothing}`;
 }
 
-/** @param {{changes: any[], documents: any[]}} data */
-function changePage({ changes, documents }) {
+/** @param {{changes: any[], records: any[]}} data */
+function changePage({ changes, records }) {
   const last = changes.at(-1);
   /** @type {[string, any][]} */
   const facts = [
@@ -170,29 +125,17 @@ function changePage({ changes, documents }) {
     { title: "Change", subtitle: last.summary, actions: rollbackButton(last) },
     html`
       ${card({ title: "Summary" }, details(facts.filter(([, value]) => value)))}
-      ${card({ title: "What changed" }, differences(changes, documents))}
+      ${card({ title: "What changed" }, differences(records, last))}
     `,
   );
 }
 
 /**
- * @param {any[]} changes
- * @param {any[]} documents
+ * @param {any[]} records
+ * @param {any} change
  */
-function differences(changes, documents) {
-  const recorded = changes
-    .flatMap(recordsOf)
-    .filter(({ before, after }) => before !== null || after !== null);
-  const records = documents.length
-    ? [...recorded.filter((item) => !isDigest(item)), ...documents]
-    : recorded;
-  if (records.length === 0) {
-    return html`<p class="text-body-secondary mb-0">The history has only the summary of this change. The audit log has its values.</p>`;
-  }
-  const digestNote =
-    "Rules can contain secrets, so the history records only their digest. The full diff is available while the change can be rolled back on its own.";
-  return html`<div class="stack">
-    ${records.some(isDigest) ? notice("info", digestNote) : nothing}
-    ${records.map(({ record, before, after }) => diff(before, after, record))}
-  </div>`;
+function differences(records, { rollout }) {
+  if (records.length) return html`<div class="stack">${records.map(recordDiff)}</div>`;
+  const where = rollout ? "See its rollout" : "See the audit log";
+  return html`<p class="text-body-secondary mb-0">The history has only the summary of this change. ${where} for more.</p>`;
 }

@@ -1,6 +1,5 @@
 // One custom domain: its status, the DNS records to create, and its certificate.
 import { ApiError, get, path, send } from "../core/api.js";
-import { humanize } from "../core/format.js";
 import { refresh } from "../core/router.js";
 import { can } from "../core/session.js";
 import {
@@ -43,13 +42,18 @@ const CHECK_INTERVAL_SECONDS = 30;
 /** The domain that this tab last opened or checked, and when. */
 let lastCheck = { resource: "", at: 0 };
 
-/** @type {Record<string, string>} The failure reasons whose names are not self-explanatory. */
+/** @type {Record<string, string>} The status above the table has the details. */
 const FAILURE_LABELS = {
   altered: "Altered value",
   remembered: "Old answer still cached",
   not_everywhere: "Missing on some name servers",
   gateway_resolver: "The gateway cannot query DNS",
   no_answer: "Name servers do not answer",
+  no_cname: "No CNAME record",
+  dnssec_bogus: "Invalid DNSSEC signatures",
+  address_refused: "Private address",
+  http_answer: "Wrong file",
+  http_unreachable: "Server unreachable",
 };
 
 /**
@@ -169,7 +173,7 @@ function checkResult({ verdict, reason }) {
   if (verdict === "proven") return badge("ok", "Found");
   if (verdict === "reachable") return badge("ok", "Reaches the gateways");
   if (reason === NO_RECORD) return badge("neutral", "No record");
-  return badge("warning", FAILURE_LABELS[reason] ?? humanize(reason ?? verdict));
+  return badge("warning", FAILURE_LABELS[reason] ?? "Incorrect record");
 }
 
 /** @param {any} claim */
@@ -205,8 +209,9 @@ export default {
   },
   render({ claim, certificate }) {
     const title = html`<span class="me-2">${claim.domain}</span>${domainStatus(claim)}`;
+    const explained = statusNotice({ ...claim.status, next_step: claim.advice });
     if (hasEnded(claim)) {
-      return page({ title, actions: addAgainButton(claim) }, statusNotice(claim.status));
+      return page({ title, actions: addAgainButton(claim) }, explained);
     }
     const actions = [
       claim.movable_from ? moveDomainButton(claim) : nothing,
@@ -217,9 +222,9 @@ export default {
     ];
     const heading = { title, subtitle: domainLabels(claim), actions };
     // The records, the certificate and the checks are those of the other app until the move.
-    if (claim.movable_from) return page(heading, statusNotice(claim.status));
+    if (claim.movable_from) return page(heading, explained);
     return page(heading, [
-      claim.status.reason ? statusNotice(claim.status) : notice("ok", claim.status.message),
+      claim.status.reason ? explained : notice("ok", claim.status.message),
       recordsCard(claim),
       certificateCard(claim, certificate),
       checksCard(claim),

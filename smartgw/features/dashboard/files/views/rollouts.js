@@ -2,7 +2,7 @@
 import { get, path, send } from "../core/api.js";
 import { count, humanize, percent, plural, sentence } from "../core/format.js";
 import { href } from "../core/router.js";
-import { diff } from "../ui/diff.js";
+import { recordDiff } from "../ui/diff.js";
 import {
   badge,
   button,
@@ -36,8 +36,8 @@ const STATES = {
   paused: ["info", "Paused"],
   stopped: ["critical", "Stopped"],
   complete: ["ok", "Complete"],
-  rolling_back: ["warning", "Rolling back"],
-  rolled_back: ["warning", "Rolled back"],
+  rolling_back: ["neutral", "Rolling back"],
+  rolled_back: ["neutral", "Rolled back"],
 };
 
 /** @type {Record<string, [Tone, string]>} */
@@ -86,7 +86,7 @@ const diffs = new WeakMap();
 /** @param {Record<string, string>} params */
 async function loadRollout(params) {
   const rollout = await get(path`rollouts/${params.id}`, diffs.has(params) ? {} : { diff: "true" });
-  if (rollout.diff) diffs.set(params, rollout.diff);
+  if (rollout.diff?.length) diffs.set(params, rollout.diff);
   return { ...rollout, diff: diffs.get(params) ?? [] };
 }
 
@@ -97,6 +97,11 @@ async function loadRollout(params) {
 function stateBadge(states, state) {
   const [tone, label] = states[state] ?? ["neutral", state];
   return badge(tone, label);
+}
+
+/** @param {any} rollout An abort is somebody's choice, whereas a failure needs attention. */
+function rolloutBadge({ state, has_failed }) {
+  return has_failed ? badge("warning", STATES[state][1]) : stateBadge(STATES, state);
 }
 
 /**
@@ -124,7 +129,7 @@ function listPage(rollouts, route) {
           title: "Rollout",
           cell: (row) => html`<a href=${href("rollouts", row.id)}>${row.id}</a>`,
         },
-        { title: "State", cell: (row) => stateBadge(STATES, row.state) },
+        { title: "State", cell: rolloutBadge },
         { title: "Wave", cell: (row) => `${row.wave} of ${row.waves}` },
         { title: "Changes", cell: recordList },
         {
@@ -159,7 +164,7 @@ function rolloutPage(rollout, route) {
   return page(
     { title: `Rollout ${rollout.id}`, subtitle: rollout.note, actions: actionButtons(rollout) },
     html`
-      ${rollout.reason ? notice(rollout.state === "paused" ? "info" : "warning", sentence(rollout.reason)) : nothing}
+      ${rollout.reason ? notice(rollout.has_failed || rollout.state === "stopped" ? "warning" : "info", sentence(rollout.reason)) : nothing}
       ${rollout.traffic ? trafficStats(rollout.traffic) : nothing}
       <div class="two-columns">
         ${card({ title: "Summary" }, summary(rollout))}
@@ -173,12 +178,12 @@ function rolloutPage(rollout, route) {
 
 /** @param {{id: string, state: string, has_edit: boolean, diff: any[], record_count: number}} rollout */
 function diffCard({ id, state, has_edit: hasEdit, diff: records, record_count: total }) {
-  if (!records.length || state === "complete") return nothing;
+  if (!records.length) return nothing;
   const omitted = total - records.length;
   const subtitle = omitted ? `${plural(omitted, "more record")} not shown here.` : "";
-  const diffList = records.map(({ record, before, after }) => diff(before, after, record));
-  if (!hasEdit)
-    return card({ title: "What changes", subtitle }, html`<div class="stack">${diffList}</div>`);
+  const diffList = records.map(recordDiff);
+  const title = state === "complete" ? "What changed" : "What changes";
+  if (!hasEdit) return card({ title, subtitle }, html`<div class="stack">${diffList}</div>`);
   return card(
     { title: "The edit that was rolled back", subtitle },
     html`<div class="stack">
@@ -236,7 +241,7 @@ function summary(rollout) {
   /** @type {[string, string][]} */
   const rollback = "rollback" in rollout ? [["Roll back", rollbackNote(rollout)]] : [];
   return details([
-    ["State", stateBadge(STATES, rollout.state)],
+    ["State", rolloutBadge(rollout)],
     ["Changes", recordList(rollout)],
     ["Strategy", humanize(strategy ?? "custom waves")],
     ["Promotion", delay === null ? "Manual" : `Automatic after ${count(delay)} s`],
@@ -254,7 +259,7 @@ function progress({ plan, state }) {
   return steps(
     plan.map((/** @type {any} */ { reach, status }, /** @type {number} */ index) => {
       const title = `Wave ${index + 1}: ${reach}`;
-      if (status === "undone") return { title, state: "failed", body: "Rolled back." };
+      if (status === "undone") return { title, state: status, body: "Rolled back." };
       const isActive = status === "current" || status === "failed";
       return { title, state: status, body: isActive ? WAVE_NOTES[state] : undefined };
     }),

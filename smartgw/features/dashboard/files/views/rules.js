@@ -44,7 +44,7 @@ export default {
       ${isPinned ? rolloutNotice(rollout) : nothing}
       ${rollout?.has_edit ? keptEditNotice(rollout) : nothing}
       ${card({ title: "Routes and traffic splits", flush: true }, routeTable({ stored, summary, isPinned }, route))}
-      ${rulesDocumentCard(stored)}
+      ${rulesDocumentCard(stored, isPinned)}
     </div>`;
   },
 };

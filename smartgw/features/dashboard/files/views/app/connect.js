@@ -1,6 +1,6 @@
 // Shows the command that connects a host to an app, and watches the host arrive.
 import { get, getOrNull, path } from "../../core/api.js";
-import { ago, humanize, now } from "../../core/format.js";
+import { ago, now } from "../../core/format.js";
 import { href, redraw, refresh } from "../../core/router.js";
 import { can } from "../../core/session.js";
 import {
@@ -16,7 +16,7 @@ import {
   segmented,
   steps,
 } from "../../ui/index.js";
-import { hostLink } from "../shared/common.js";
+import { hostLink, hostReason } from "../shared/common.js";
 import { inlineMarkdown, loadHelp } from "../shared/help.js";
 import { statusNotice } from "../shared/problems.js";
 import { unregisteredApp } from "../shared/unregistered.js";
@@ -165,7 +165,7 @@ function commandStep(appId, { token, error }) {
  */
 function hostTrouble(host, help) {
   const reason = help.hosts[host.reason];
-  return html`<p>${hostLink(host.host_id, host.cluster)} has joined, but is not serving yet: ${humanize(host.reason)}.</p>
+  return html`<p>${hostLink(host.host_id, host.cluster)} has joined, but is not serving yet: ${hostReason(host.reason)}.</p>
     ${reason ? html`<p class="text-muted">${inlineMarkdown(reason.meaning)} ${inlineMarkdown(reason.fix)}</p>` : nothing}`;
 }
 
@@ -221,13 +221,20 @@ export default {
     const tokenId = invitations.get(params.app)?.token?.token_id;
     const hostId = tokens?.find((token) => token.token_id === tokenId)?.hosts[0];
     const found = hostId ? await get("hosts", { app: params.app, match: hostId }) : null;
+    const host = found?.hosts.find((/** @type {Host} */ item) => item.condition !== "revoked");
     const policies = record && !record.policy ? await policyOptions(record) : [];
-    return { app, tokens, help, record, policies, host: found?.hosts[0] };
+    return { app, tokens, help, record, policies, host };
   },
 
   render({ app, tokens, help, record, policies, host }, { params }) {
     if (!app || !tokens) return unregisteredApp(params.app, "join tokens");
-    const invitation = invitations.get(params.app) ?? {};
+    const created = invitations.get(params.app) ?? {};
+    const listed = tokens.find(
+      (/** @type {JoinToken} */ item) => item.token_id === created.token?.token_id,
+    );
+    // Its host has been revoked since, and the command cannot connect another.
+    const isSpent = !host && listed && listed.used >= listed.uses;
+    const invitation = isSpent ? {} : created;
     const form = html`${policyField(record, policies)}${commandStep(params.app, invitation)}`;
     const progress = steps([
       { title: "Name the app", state: "done" },

@@ -72,7 +72,8 @@ function revokeButton(token) {
 }
 
 /** @param {JoinToken} token */
-function usedBy({ hosts, uses }) {
+function usedBy({ hosts, uses, used }) {
+  if (used && !hosts.length) return "Revoked or removed";
   return uses === 1 && hosts.length
     ? html`<a href=${href("hosts", hosts[0])}>${hosts[0]}</a>`
     : `${hosts.length} of ${uses}`;

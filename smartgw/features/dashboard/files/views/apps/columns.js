@@ -1,5 +1,4 @@
 // The columns of app tables.
-import { humanize } from "../../core/format.js";
 import { isOperator } from "../../core/session.js";
 import { accessBadge, html, statusBadge } from "../../ui/index.js";
 import {
@@ -21,12 +20,7 @@ function nameCell({ app_id, url }) {
 /** @param {App} app */
 function statusCell({ status }) {
   const standbys = status.reads_served_by.join(", ");
-  // The owner may be that of another app, to which one of this app's routes leads.
-  const cause =
-    status.reason === "owner_unreachable"
-      ? "Needs an unreachable cluster"
-      : status.reason && humanize(status.reason);
-  const note = standbys ? `Served from ${standbys}` : cause;
+  const note = standbys ? `Served from ${standbys}` : status.reason && status.message;
   return html`${statusBadge(status)}<span class="cell-note">${note}</span>`;
 }
 

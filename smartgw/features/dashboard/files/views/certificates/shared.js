@@ -15,18 +15,6 @@ import {
   time,
 } from "../../ui/index.js";
 
-/** @type {Record<string, string>} Why no order is placed. Other reasons are failed attempts. */
-const OBSTACLES = {
-  off: "Automatic certificates are turned off for custom domains.",
-  not_served: "The hostname is not served.",
-  retired: "The app is suspended.",
-  covered: "Another certificate covers this hostname.",
-  busy: "Waiting for other orders to finish.",
-  no_challenge: "The gateways cannot prove control of this hostname to the CA.",
-  caa: "The domain's CAA records do not allow this CA.",
-  limits: "The CA's rate limit has been reached.",
-};
-
 /** @type {Record<string, string>} */
 const SOURCES = { ordered: "Automatic", uploaded: "Uploaded", file: "File" };
 
@@ -48,7 +36,8 @@ function hasFailed({ state, reason }) {
 export function certificateStatus(certificate) {
   const { state, not_after } = certificate;
   if (state === "ordering") return badge("info", not_after ? "Renewing" : "Ordering");
-  if (state === "valid") return badge("ok", "Valid");
+  if (state === "valid")
+    return certificate.expiring ? badge("warning", "Expires soon") : badge("ok", "Valid");
   if (state === "failing") return badge("warning", "Renewal failed");
   if (state === "untrusted") return badge("critical", "Not trusted");
   if (state === "unused") return badge("neutral", "Not in use");
@@ -65,11 +54,8 @@ function failureText(certificate) {
   if (isOptionalWildcard(certificate)) {
     return "Each app gets its own certificate instead. A wildcard needs a DNS provider or a delegated zone.";
   }
-  const { reason, hint } = certificate;
-  const isObstacle = reason in OBSTACLES;
-  const cause = isObstacle ? OBSTACLES[reason] : "The last order failed.";
-  return html`${cause} ${hint ? inlineCode(sentence(hint)) : nothing}
-    ${isObstacle ? nothing : html`<code class="d-block mt-1 text-muted">${reason}</code>`}`;
+  const { message, hint } = certificate;
+  return html`${message} ${hint ? inlineCode(sentence(hint)) : nothing}`;
 }
 
 /**
@@ -81,6 +67,9 @@ export function certificateNotes(certificate) {
   return [
     served_by && served_by !== name && `Visitors get the certificate ${served_by}.`,
     warning && sentence(warning),
+    certificate.expiring &&
+      !certificate.renew &&
+      "The gateways do not renew it. Provide a new one.",
     hasFailed(certificate) && failureText(certificate),
   ]
     .filter(Boolean)

@@ -1,8 +1,7 @@
 // A custom domain's status badge, and the dialogs that add and remove a domain.
-import { path, send } from "../../core/api.js";
+import { path, previewDeletion, send } from "../../core/api.js";
 import { href, navigate, refresh } from "../../core/router.js";
 import {
-  badge,
   button,
   command,
   dialog,
@@ -11,13 +10,12 @@ import {
   namesOf,
   nothing,
   statusBadge,
+  warningNotices,
 } from "../../ui/index.js";
 
 /** @param {any} claim */
-export function domainStatus({ state, status, ready_to_switch }) {
-  if (state === "released") return badge("neutral", "Removed");
-  const isWaitingForDns = status.state === "pending" && status.reason !== "probe_pending";
-  return isWaitingForDns && ready_to_switch ? badge("ok", "Ready to switch") : statusBadge(status);
+export function domainStatus({ status }) {
+  return statusBadge(status);
 }
 
 /**
@@ -193,7 +191,7 @@ export function redirectDomainButton(claim) {
           body: { redirect_to: targetOf(values), mapped: mapped ? null : false },
         }),
     });
-  const label = current ? `Redirects to ${current}` : "Redirect";
+  const label = current ? "Change redirect" : "Redirect";
   return button({ label, right: "write", onClick: openDialog });
 }
 
@@ -203,16 +201,16 @@ export function redirectDomainButton(claim) {
  */
 export function removeDomainButton(claim, { small } = {}) {
   const { domain, app_id } = claim;
-  const openDialog = () =>
+  const openDialog = async () =>
     dialog({
       title: `Remove ${domain}?`,
-      body: `Requests for ${domain} will no longer reach ${app_id}. If you add the domain again
-        within 30 days, the same DNS records apply.`,
+      body: html`<p>If you add the domain again within 30 days, the same DNS records apply.</p>
+        ${warningNotices(await previewDeletion(domainPath(claim)))}`,
       submitLabel: "Remove domain",
       danger: true,
       command: command("domains", "delete", domain, "--app", app_id),
       success: `Removed ${domain}.`,
-      onSubmit: () => send("DELETE", domainPath(claim)),
+      onSubmit: () => send("DELETE", domainPath(claim), { quiet: true }),
     });
   return button({
     label: "Remove",

@@ -1,7 +1,13 @@
 // The columns of host tables.
 import { humanize } from "../../core/format.js";
 import { badge, html, nothing, stat, time } from "../../ui/index.js";
-import { appLink, healthyOfTotal, hostLink, TRAFFIC_COLUMNS } from "../shared/common.js";
+import {
+  appLink,
+  healthyOfTotal,
+  hostLink,
+  hostReason,
+  TRAFFIC_COLUMNS,
+} from "../shared/common.js";
 import { drainButton } from "./drain.js";
 
 /** @import { Column } from "../../ui/table.js" */
@@ -50,7 +56,7 @@ function stateCell(host) {
   const causes = [...new Set(host.avoided.map(({ message }) => message))].join(", ");
   if (causes) return html`${hostBadge(host)}<span class="cell-note">${humanize(causes)}</span>`;
   if (["healthy", "drained"].includes(host.state)) return hostBadge(host);
-  const cause = humanize(host.reason);
+  const cause = hostReason(host.reason);
   const repeatsBadge = host.condition === "revoked" || cause === hostState(host).label;
   const parts = [!repeatsBadge && cause, host.state !== "unknown" && time(host.since)];
   const note = parts.filter(Boolean).map((part, index) => [index ? ", " : "", part]);

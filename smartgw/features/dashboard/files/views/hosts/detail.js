@@ -1,6 +1,6 @@
 // One host: its state and the reason for it, its traffic, its tunnels and its failed requests.
 import { get, path } from "../../core/api.js";
-import { humanize, millis, plural } from "../../core/format.js";
+import { millis, plural } from "../../core/format.js";
 import { href } from "../../core/router.js";
 import {
   button,
@@ -18,7 +18,7 @@ import {
   table,
   time,
 } from "../../ui/index.js";
-import { appLink, optional } from "../shared/common.js";
+import { appLink, hostReason, optional } from "../shared/common.js";
 import { inlineMarkdown, loadHelp } from "../shared/help.js";
 import { loadProblems, problemList, problemsAbout } from "../shared/problems.js";
 import { requestTable } from "../shared/request-table.js";
@@ -81,7 +81,7 @@ function stateNotice(host, help, record) {
   const hasFix = reason && !host.reason.startsWith("verification");
   return notice(
     hostState(host).tone,
-    html`<p><strong>${humanize(host.reason)}${detail}.</strong> ${reason ? inlineMarkdown(reason.meaning) : nothing}</p>
+    html`<p><strong>${hostReason(host.reason)}${detail}.</strong> ${reason ? inlineMarkdown(reason.meaning) : nothing}</p>
       ${hasFix ? html`<p>${inlineMarkdown(reason.fix)}</p>` : nothing}`,
   );
 }

@@ -57,14 +57,18 @@ export async function editAgain(app, before, after) {
   navigate(href("apps", app, "rules"));
 }
 
-/** @param {StoredRules} stored */
-export function rulesDocumentCard(stored) {
+/**
+ * @param {StoredRules} stored
+ * @param {boolean} isPinned Whether a rollout keeps the rules from being changed.
+ */
+export function rulesDocumentCard(stored, isPinned) {
   const draft = drafts.get(stored.app);
   if (draft) return card({ title: "Edit rules" }, editor(draft, stored));
   const actions = button({
     label: "Edit rules",
     icon: "pencil",
     right: "write",
+    unavailable: isPinned && "These rules cannot be changed until their rollout has ended.",
     onClick: () => startEditing(stored),
   });
   return card({ title: "Rules document", actions }, viewer(stored));

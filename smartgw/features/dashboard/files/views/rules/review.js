@@ -1,6 +1,5 @@
 // The last step of editing rules or a traffic split.
 import { path, send } from "../../core/api.js";
-import { formatJson } from "../../ui/diff-lines.js";
 import { button, command, dialog, html } from "../../ui/index.js";
 import { applyChange, previewChange, reviewForm, reviewOptions } from "../shared/review.js";
 
@@ -24,7 +23,7 @@ export async function previewRules(stored, source) {
   });
   const edit = { ...stored, rules, toml };
   const preview = await previewChange("changes", changeOf(edit));
-  const change = { record: `rules/${stored.app}`, before: stored.toml, after: toml };
+  const change = { record: `rules/${stored.app}`, text: { before: stored.toml, after: toml } };
   return { edit, preview: { ...preview, changed: toml === stored.toml ? [] : [change] } };
 }
 
@@ -69,7 +68,10 @@ function changeOf({ app, rules, etag }) {
  */
 function fileFor({ app, rules, toml }, values) {
   if (reviewOptions(values).length)
-    return { name: "change.json", content: `${formatJson({ rules: { [app]: rules } })}\n` };
+    return {
+      name: "change.json",
+      content: `${JSON.stringify({ rules: { [app]: rules } }, null, 2)}\n`,
+    };
   return { name: "rules.toml", content: toml };
 }
 

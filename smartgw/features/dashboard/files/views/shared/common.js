@@ -1,6 +1,6 @@
 // Helpers shared by the views that show the state of the installation.
 import { ApiError } from "../../core/api.js";
-import { count, millis, percent, rate } from "../../core/format.js";
+import { count, humanize, millis, percent, rate } from "../../core/format.js";
 import { href } from "../../core/router.js";
 import { button, html, loadStyles } from "../../ui/index.js";
 
@@ -117,4 +117,19 @@ export const TRAFFIC_COLUMNS = [
  */
 export function unsorted(columns) {
   return columns.map((column) => ({ ...column, sort: undefined }));
+}
+
+/** @type {Record<string, string>} The reasons whose names make sense only inside the gateway. */
+const HOST_REASONS = {
+  lease_expired: "No heartbeat",
+  left: "Shut down",
+  restored: "Being verified",
+  stale: "Wrong clock",
+  tunnels_lost: "Disconnected",
+  verification: "Verification failed",
+};
+
+/** @param {string} reason Why a host has its state. */
+export function hostReason(reason) {
+  return HOST_REASONS[reason.split(":")[0]] ?? humanize(reason);
 }

@@ -2,7 +2,7 @@
 import { get } from "../../core/api.js";
 import { humanize, plural } from "../../core/format.js";
 import { details, html, nothing, notice } from "../../ui/index.js";
-import { appLink, hostLink } from "./common.js";
+import { appLink, hostLink, hostReason } from "./common.js";
 
 /** @type {Record<string, string>} */
 const VERDICT_TONES = { ok: "ok", at_risk: "warning", fails: "critical" };
@@ -35,7 +35,7 @@ export function explanation(result) {
   const unrouted = result.unrouted;
   const unavailable = unrouted.map(({ host_id, condition, reason }) => {
     const cause = condition === "revoked" ? condition : reason;
-    return html`<div>${hostLink(host_id)}: ${humanize(cause)}</div>`;
+    return html`<div>${hostLink(host_id)}: ${hostReason(cause)}</div>`;
   });
   return html`${notice(VERDICT_TONES[result.verdict.state] ?? "info", result.verdict.message)}
     ${details([

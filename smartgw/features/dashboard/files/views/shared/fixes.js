@@ -5,7 +5,7 @@ import { button, nothing } from "../../ui/index.js";
 import { confirmRollback } from "./rollback.js";
 
 /** @import { ButtonOptions } from "../../ui/button.js" */
-/** @import { Problem } from "./types.js" */
+/** @import { Problem, Status } from "./types.js" */
 
 /** @typedef {(problem: Problem) => ButtonOptions | null} Fix */
 
@@ -68,4 +68,17 @@ const FIXES = {
 export function fixButton(problem) {
   const options = FIXES[problem.id]?.(problem);
   return options ? button({ ...options, kind: "primary", small: true }) : nothing;
+}
+
+/** @type {Record<string, (target: string) => ButtonOptions>} By the name of a status's action. */
+const ACTIONS = {
+  add_host: (app) => ({ label: "Connect a host", href: href("apps", app, "connect") }),
+  resume_app: (app) => ({ label: "Resume app", href: href("apps", app, "settings") }),
+  resume_tenant: (tenant) => ({ label: "Resume tenant", href: href("tenants", tenant) }),
+};
+
+/** @param {Status} status */
+export function actionButton({ action }) {
+  const options = action && ACTIONS[action.name]?.(action.target);
+  return options ? button({ ...options, right: "write", small: true }) : nothing;
 }

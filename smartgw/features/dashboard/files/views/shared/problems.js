@@ -6,9 +6,9 @@ import { href, readLocation } from "../../core/router.js";
 import { isOperator } from "../../core/session.js";
 import { badge, button, copyable, html, nothing, notice, repeat, time } from "../../ui/index.js";
 import { inlineCode } from "../../ui/page.js";
-import { STATUS_TONES, statusBadge } from "../../ui/status.js";
+import { statusBadge, statusTone } from "../../ui/status.js";
 import { appLink } from "./common.js";
-import { fixButton } from "./fixes.js";
+import { actionButton, fixButton } from "./fixes.js";
 
 /** @import { Problem, Status } from "./types.js" */
 
@@ -19,6 +19,7 @@ import { fixButton } from "./fixes.js";
 const TRAILING_COMMAND =
   /^(.*?: )??((?:smartgw|sudo|systemctl|kubectl|docker|kill|pgrep|nats|ss|df|top|timedatectl)\b.*)(?<!\.)$/s;
 const SIMPLE_COMMAND = /^(?:[\w@%+=:,./ -]|'[^']*'|"'")*$/;
+const RUNBOOK_PATH = /docs\/reference\/problems\.md#(\w+)/;
 const MAX_VISIBLE = 5;
 const MAX_NAMED_GATEWAYS = 3;
 
@@ -29,6 +30,7 @@ const SUBJECT_VIEWS = { app: "apps", host: "hosts" };
  * @typedef {object} Health The API's verdict.
  * @property {string} state
  * @property {string} message
+ * @property {string} turned_off
  * @property {{app_id: string, status: Status}[]} apps
  * @property {number} app_count
  * @property {string | null} restarted_at
@@ -55,23 +57,45 @@ export function problemsAbout(problems, kind, name) {
 }
 
 /** @param {string} text */
+function prose(text) {
+  return text
+    .split(RUNBOOK_PATH)
+    .map((part, index) =>
+      index % 2 ? html`<a href=${href("runbooks", part)}>the runbook</a>` : inlineCode(part),
+    );
+}
+
+/** @param {string} text */
 function withCommand(text) {
   const [, before, command] = TRAILING_COMMAND.exec(text) ?? [];
   return command && SIMPLE_COMMAND.test(command)
-    ? html`${inlineCode(before ?? "")}${copyable(command)}`
-    : inlineCode(text);
+    ? html`${prose(before ?? "")}${copyable(command)}`
+    : prose(text);
+}
+
+/**
+ * Shows long advice as a list, with a sentence in each item.
+ * @param {string | null} text
+ */
+function nextStep(text) {
+  if (!text) return nothing;
+  // An app's ID has no spaces, so it cannot begin an item.
+  const sentences = text.split(/(?<=\.) (?=[A-Z][a-z']* )/);
+  if (sentences.length < 3) return html`<p><strong>Next:</strong> ${withCommand(text)}</p>`;
+  return html`<p><strong>Next:</strong></p>
+    <ul class="mb-0">${sentences.map((item) => html`<li>${withCommand(item)}</li>`)}</ul>`;
 }
 
 /**
  * Explains a status that is not simply live. It may be older than `since`, which a restart resets.
  * @param {Status} status
  */
-export function statusNotice({ state, reason, message, next_step, since }) {
-  if (!reason) return nothing;
+export function statusNotice(status) {
+  if (!status.reason && !status.chosen) return nothing;
   return notice(
-    STATUS_TONES[state],
-    html`<p>${message} <span class="text-muted">Noticed ${time(since)}.</span></p>
-    ${next_step ? html`<p><strong>Next:</strong> ${withCommand(next_step)}</p>` : nothing}`,
+    statusTone(status),
+    html`<p>${status.message} <span class="text-muted">Noticed ${time(status.since)}.</span></p>
+    ${nextStep(status.next_step)} ${actionButton(status)}`,
   );
 }
 
@@ -123,7 +147,7 @@ function problemCard(problem, effects, hasRunbookLink) {
     <div class="problem-text">
       <p class="problem-title">${badge(problem.severity, humanize(problem.severity))} ${problem.message}</p>
       <p>${withCommand(problem.effect)}</p>
-      ${problem.next_step ? html`<p><strong>Next:</strong> ${withCommand(problem.next_step)}</p>` : nothing}
+      ${nextStep(problem.next_step)}
       ${effectList(effects)}
       <p class="problem-origin">${origin(problem)}</p>
     </div>
@@ -151,16 +175,17 @@ export function problemList(problems, { runbookLinks = isOperator() } = {}) {
 }
 
 /** @param {Health} health */
-function healthNotice({ state, message, apps, app_count }) {
+function healthNotice({ state, message, turned_off, apps, app_count }) {
   if (state === "problems") return nothing;
-  if (state !== "impaired") return notice(state === "ok" ? "ok" : "info", message);
+  if (state === "ok") return notice(turned_off ? "neutral" : "ok", message);
+  if (state !== "impaired") return notice("info", message);
   const items = apps.map(
     ({ app_id, status }) =>
       html`<li>${statusBadge(status)} ${appLink(app_id)}: ${status.message}</li>`,
   );
   const more = app_count - apps.length;
   return notice(
-    STATUS_TONES[apps[0].status.state],
+    statusTone(apps[0].status),
     html`<p>${message}</p>
       <ul class="resolved-problems">${items}</ul>
       ${more ? html`<p>And ${plural(more, "more app")}. <a href=${href("apps")}>View all apps</a></p>` : nothing}`,
@@ -187,6 +212,7 @@ export function problemSummary({ active: problems, health }) {
     <summary>${plural(totalOf(notices), "notice")}</summary>${problemList(notices)}
   </details>`;
   return html`${healthNotice(health)} ${problemList(urgent)}
+  ${health.state !== "ok" && health.turned_off ? notice("neutral", health.turned_off) : nothing}
   ${notices.length ? collapsed : nothing} ${restartNote(health)}`;
 }
 

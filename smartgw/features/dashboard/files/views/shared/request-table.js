@@ -1,5 +1,5 @@
 // The table of requests, and the dialog that explains one of them.
-import { dateTime, humanize, millis } from "../../core/format.js";
+import { dateTime, millis } from "../../core/format.js";
 import { href } from "../../core/router.js";
 import { isOperator } from "../../core/session.js";
 import {
@@ -105,7 +105,9 @@ async function openRequest(request) {
     request.hostname ? optional(loadExplanation(url, request.method, client)) : null,
   ]);
   dialog({
-    title: humanize(request.reason),
+    title: request.status
+      ? `Why this request got ${request.status}`
+      : "Why this request got no response",
     wide: true,
     body: html`${requestFacts(request, help.errors[request.reason])}
     ${current ? html`<h3>${heading}</h3>${currentHandling(request, current)}` : nothing}`,

@@ -2,14 +2,14 @@
 import { ApiError, errorMessage, path, send } from "../../core/api.js";
 import { href, navigate } from "../../core/router.js";
 import { can } from "../../core/session.js";
-import { diff } from "../../ui/diff.js";
+import { recordDiff } from "../../ui/diff.js";
 import { field, html, nothing, notice, toast, warningNotices } from "../../ui/index.js";
 import { optional } from "./common.js";
 
 /**
  * The result of a dry run.
  * @typedef {object} Preview
- * @property {{record: string, before: any, after: any}[]} changed
+ * @property {{record: string, text: {before: string, after: string}}[]} changed
  * @property {string[]} advice
  * @property {import("../../core/api.js").Warning[]} warnings
  * @property {string} [effect] What a rollback would do.
@@ -84,7 +84,7 @@ export function reviewForm(preview, values) {
   const selected = options.find(({ value }) => value === values.rollout) ?? options[0];
   return html`<div class="stack">
     ${warningNotices(preview.warnings)}
-    ${preview.changed.map(({ record, before, after }) => diff(before, after, record))}
+    ${preview.changed.map(recordDiff)}
     ${preview.advice.map((text) => notice("warning", text))}
     ${preview.needsRollout ? notice("info", "This installation requires a rollout for this change.") : nothing}
     <div class="row g-3">

@@ -7,7 +7,7 @@ import { applyChange, hasReason, previewChange, reviewForm, reviewOptions } from
  * A change or a finished rollout. `rollback` is null if the gateway could not check it in time.
  * @typedef {object} Reversible
  * @property {number} generation
- * @property {{possible: boolean, effect: string, reason: string} | null} [rollback]
+ * @property {{possible: boolean, effect: string, warnings: string[], reason: string} | null} [rollback]
  */
 
 /**
@@ -25,7 +25,8 @@ export function rollbackButton({ generation, rollback }, { small } = {}) {
  */
 export function rollbackNote({ rollback }) {
   if (!rollback) return "Not known yet.";
-  return sentence(rollback.possible ? rollback.effect : `not possible: ${rollback.reason}`);
+  if (!rollback.possible) return sentence(`not possible: ${rollback.reason}`);
+  return [rollback.effect, ...rollback.warnings].map(sentence).join(" ");
 }
 
 /**
@@ -36,10 +37,9 @@ export async function confirmRollback(generation) {
   const { preview, force } = await previewRollback(generation);
   const title = `Roll back change ${generation}`;
   if (preview.changed.length === 0) {
-    dialog({
-      title,
-      body: html`<p>There is nothing to roll back: the previous values are already in effect.</p>`,
-    });
+    const kept = preview.warnings.find(({ code }) => code === "ineffective");
+    const reason = kept?.message ?? "the previous values are already in effect";
+    dialog({ title, body: html`<p>There is nothing to roll back: ${reason}.</p>` });
     return;
   }
   const needsForce = force || preview.warnings.some((warning) => warning.needs_force);

@@ -56,6 +56,9 @@
  * @property {string} state
  * @property {string | null} reason
  * @property {string} message
+ * @property {string} label
+ * @property {boolean} chosen
+ * @property {{name: string, target: string} | null} action
  * @property {string | null} next_step
  * @property {string} since
  * @property {string[]} reads_served_by
@@ -69,7 +72,7 @@
  * @property {string | null} url
  * @property {string | null} owner
  * @property {Status} status
- * @property {{level: string, message: string} | null} access
+ * @property {{level: string, label: string, message: string} | null} access
  * @property {HostCounts} hosts
  * @property {Stats} stats
  */
