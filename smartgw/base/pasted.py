@@ -1,5 +1,6 @@
 """Interprets text that people paste: URLs, hostnames, names and request IDs."""
 
+import contextlib
 import re
 from dataclasses import dataclass
 from typing import Final, NamedTuple, Self
@@ -23,6 +24,7 @@ _LABELED_ID: Final = re.compile(
     r"(?:^|[\s\"'(]|x-)request[ _-]?id[\"']?(?:\s*[:=]\s*|\s+)[\"'`]?([\w.:-]{1,64})",
     re.IGNORECASE | re.ASCII,
 )
+_PUNYCODE: Final = re.compile(r"\bxn--([a-z0-9-]+)")
 _GENERATED_ID: Final = re.compile(r"[0-9a-f]{12,16}-[0-9]+", re.IGNORECASE)
 
 
@@ -72,6 +74,17 @@ def _ascii_host(host: str) -> str:
         return idna.encode(name, uts46=True).decode() + colon + port
     except idna.IDNAError as error:
         raise ValueError(f"{name}: is not a valid hostname: {error}") from None
+
+
+def in_unicode(text: str) -> str:
+    """Return a text with its hostnames as people write them, such as bücher.de."""
+
+    def decode(label: re.Match[str]) -> str:
+        with contextlib.suppress(UnicodeError):
+            return label[1].encode().decode("punycode")
+        return label[0]
+
+    return _PUNYCODE.sub(decode, text)
 
 
 def unwrapped(text: str) -> str:
@@ -130,4 +143,6 @@ class Search:
     def matches(self, *fields: str) -> bool:
         """Return whether any field contains the text or its hostname, ignoring case."""
         searched = "\n".join(fields).casefold()
+        if "xn--" in searched:
+            searched += f"\n{in_unicode(searched).casefold()}"
         return self.text in searched or self.name in searched

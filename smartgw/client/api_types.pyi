@@ -242,6 +242,7 @@ class CallerInfo(TypedDict):
     tenants: list[str] | None
     apps: list[str] | None
     expires: str | None
+    suspended: bool
 
 class CatalogSpec(TypedDict):
     models: dict[str, list[DeploymentSpec]]
@@ -569,7 +570,9 @@ class DohRecord(TypedDict):
 
 class Domain(TypedDict):
     domain: str
+    unicode_name: str | None
     app_id: str
+    tenant: str | None
     status: StatusView
     advice: str | None
     ready_to_switch: bool
@@ -1059,6 +1062,8 @@ class ListedOutage(TypedDict):
     end: str | None
     duration_seconds: float
     state: Literal["degraded", "read_only", "down"]
+    label: str
+    chosen: bool
     reason: Literal["ownership_pending", "ownership_incorrect", "ownership_failing", "ownership_lost", "domain_unmapped", "domain_paused", "domain_taken", "domain_expired", "domain_released", "removed", "no_address", "resolver_failed", "wrong_address", "stray_address", "unreachable", "cdn_redirect_loop", "cdn_strict", "cdn_origin_error", "cdn_host_header", "cdn_sni", "cdn_certificate", "certificate_pending", "certificate_missing", "certificate_expiring", "certificate_expired", "certificate_not_yet_valid", "certificate_unreadable", "certificate_untrusted", "tenant_suspended", "app_suspended", "app_retired", "app_internal", "app_moving", "not_registered", "rules_loading", "rules_unreadable", "policy_missing", "policy_rejected", "policy_unusable", "policy_bypassed", "wake_failed", "no_hosts", "no_hosts_in_owner", "app_unreachable", "app_unhealthy", "hosts_drained", "hosts_unreachable", "no_matching_hosts", "some_hosts_down", "owner_unreachable", "owner_unlisted", "hosts_unknown", "upstream_missing", "upstream_unreachable", "deployment_down", "fixed_error", "requests_failing", "url_failing", "probe_pending", "status_unknown"] | Literal["gateway_stopped", "gateway_crashed", "gateway_stalled", "gateway_memory_full", "gateway_unreachable"]
     message: str
     failed_requests: int | None
@@ -1418,6 +1423,7 @@ type RolloutState = Literal["waiting", "running", "paused", "stopped", "complete
 
 class RolloutSummary(TypedDict):
     id: str
+    tenants: list[str]
     state: RolloutState
     undone_by: int | None
     has_failed: bool
@@ -1441,6 +1447,7 @@ class RolloutTraffic(TypedDict):
 
 class RolloutView(TypedDict):
     id: str
+    tenants: list[str]
     state: RolloutState
     undone_by: int | None
     has_failed: bool
@@ -1683,6 +1690,19 @@ class TenantRow(TypedDict):
     tenant: str
     app_count: int
     record: TenantResource | None
+
+class TenantToken(TypedDict):
+    id: str
+    name: str
+    permissions: list[str]
+    apps: list[str] | None
+    expires: str | None
+    expired: bool
+    last_used: str | None
+
+class TenantTokens(TypedDict):
+    tokens: list[TenantToken]
+    found: int
 
 type TokenRole = Literal["service", "session", "gateway"]
 
@@ -2031,6 +2051,8 @@ class Get(Protocol):
     def __call__(self, path: Literal["/api/v3/tenants/{tenant}"], *, query: _Query = None, name: str | None = None, tenant: str) -> TenantResource: ...
     @overload
     def __call__(self, path: Literal["/api/v3/tenants/{tenant}/quotas"], *, query: _Query = None, name: str | None = None, tenant: str) -> TenantQuotas: ...
+    @overload
+    def __call__(self, path: Literal["/api/v3/tenants/{tenant}/tokens"], *, query: _Query = None, name: str | None = None, tenant: str) -> TenantTokens: ...
     @overload
     def __call__(self, path: Literal["/api/v3/tokens"], *, query: _Query = None, name: str | None = None) -> ApiTokenList: ...
     @overload

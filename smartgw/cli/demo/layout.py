@@ -25,6 +25,7 @@ from smartgw_hosts.files import write_atomic
 BASE_DOMAIN: Final = "smart-app.localhost"
 CLUSTER_IDS: Final = ("east", "north", "west", "south", "c5", "c6", "c7")
 APPS: Final = ("shop", "blog")
+DEFAULT_PORT: Final = 8080
 CHAT: Final = "chat"
 WIKI: Final = "wiki"
 _SPARE_PORTS: Final = range(61_000, 65_536)
@@ -112,7 +113,9 @@ class Layout:
     def plan(cls, folder: Path, *, clusters: int, port: int) -> Self:
         """Choose free ports, avoiding the defaults of `init` in case a real machine needs them."""
         allocator = PortAllocator()
-        first = {"http": port, "https": port + 400, "dns": 5300} if port else {}
+        first = {"http": port, "https": port + 400} if port else {}
+        if port == DEFAULT_PORT:  # demos that start together would all find this port free
+            first["dns"] = 5300
         ports = {
             cluster: {
                 name: allocator.choose(first[name] + index if name in first else 0)

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from smartgw.cli.demo.introduction import introduction
-from smartgw.cli.demo.layout import CLUSTER_IDS, Layout, locked_folder
+from smartgw.cli.demo.layout import CLUSTER_IDS, DEFAULT_PORT, Layout, locked_folder
 from smartgw.cli.demo.runner import Demo
 from smartgw.client import progress
 from smartgw.client.local_gateway import DEMO_FOLDER
@@ -116,7 +116,7 @@ COMMAND = Command(
         argument(
             "--port",
             type=int_in_range(0, 65535),
-            default=8080,
+            default=DEFAULT_PORT,
             help=(
                 "HTTP port of the first gateway; the others use the following ports. The HTTPS "
                 "ports are 400 higher. Ports in use are replaced "

@@ -271,7 +271,7 @@ def _ends(change: ReportedChange, earlier: ReportedChange) -> bool:
 
 def _searched_text(change: ReportedChange) -> str:
     texts = (change.summary, change.subject, change.action, change.author, change.note)
-    return " ".join(texts).casefold()
+    return " ".join((*texts, *filter(None, change.tenants))).casefold()
 
 
 def _weight(size: int) -> int:

@@ -28,6 +28,7 @@ from smartgw.features.credentials.tokens.records import (
 )
 from smartgw.features.credentials.tokens.sessions import grant_ids
 from smartgw.features.credentials.tokens.sessions_api import SessionsApi
+from smartgw.features.credentials.tokens.tenant_api import TenantTokensApi
 from smartgw.features.distribution.feature import DistributionFeature
 from smartgw.features.hosts.feature import HostsFeature
 from smartgw.features.hosts.tunnels.feature import TunnelsFeature
@@ -98,6 +99,7 @@ class CredentialsFeature(Feature):
             *self._join_tokens.routes(),
             *self._host_revocation.routes(),
             *TokensApi(self.context, self._plan_sign_outs).routes(),
+            *TenantTokensApi(self.context).routes(),
             *sessions.routes(),
         )
 

@@ -1,5 +1,6 @@
 """The API that lists tenants for display, including those that only own apps."""
 
+from collections.abc import Iterator
 from typing import Literal
 
 from pydantic import Field
@@ -11,7 +12,9 @@ from smartgw.control.api.operations import ApiRequest, Endpoints, OperationScope
 from smartgw.control.api.resources import Records, loaded_store
 from smartgw.control.context import Context
 from smartgw.control.tenants.records import TENANTS, tenant_key
-from smartgw.features.apps.records import APPS
+from smartgw.features.apps.domain_keys import domains_of
+from smartgw.features.apps.queries import app_at, app_tenant
+from smartgw.features.apps.records import APPS, App
 from smartgw.features.tenants.api import TenantResource, tenant_json
 from smartgw.state.config_state import ConfigState
 from smartgw.state.lookups import BY_TENANT
@@ -53,7 +56,8 @@ class TenantOverviewApi(Endpoints, tag="tenants"):
         """List tenants with the number of their apps.
 
         Includes the tenants that own an app but have no record. A token that is limited to some
-        tenants gets exactly those.
+        tenants gets exactly those. `match` also finds a tenant by its apps, their labels, their
+        hostnames and their domains.
         """
         call.require_permission()
         state = loaded_store(self._context).state
@@ -63,10 +67,15 @@ class TenantOverviewApi(Endpoints, tag="tenants"):
 
         names = _all_tenants(state) if call.tenants is None else [*call.tenants]
         if query.match:
-            names = list(filter(Search.of(query.match).matches, names))
+            search = Search.of(query.match)
+            served = app_at(state, search.name, self._context.settings.base_domains)
+            owner = served and app_tenant(state, served)
+            names = [n for n in names if n == owner or search.matches(*_searched(state, n))]
         names.sort(reverse=query.sort == "-tenant")
         if query.sort.endswith("app_count"):
             names.sort(key=count_apps, reverse=query.sort == "-app_count")
+        if query.match in names:  # the tenant with exactly this ID comes first
+            names.insert(0, names.pop(names.index(query.match)))
         end = query.offset + query.limit
         rows = []
         for name in names[query.offset : end]:
@@ -75,6 +84,14 @@ class TenantOverviewApi(Endpoints, tag="tenants"):
             rows.append({"tenant": name, "app_count": count_apps(name), "record": record})
         cursor = str(end) if end < len(names) else None
         return Reply({"tenants": rows, "found": len(names), "next_cursor": cursor})
+
+
+def _searched(state: ConfigState, tenant: str) -> Iterator[str]:
+    """Yield the names by which a support ticket may refer to a tenant."""
+    yield tenant
+    for app in state.find(App, BY_TENANT, tenant):
+        yield from (app.app_id, *app.claims, *map("=".join, app.labels))
+        yield from domains_of(state, app.app_id)
 
 
 def _all_tenants(state: ConfigState) -> list[str]:

@@ -50,7 +50,7 @@ DOES_IO = _patterns("""
     smartgw.features.credentials.keys: budget_groups_api
     smartgw.features.credentials.remote: authentication client
     smartgw.features.credentials.tokens: delegation expiry kinds oidc pending_sign_outs records
-        sessions sessions_api
+        sessions sessions_api tenant_api
     smartgw.features.dashboard: pages
     smartgw.features.distribution: downloads
     smartgw.features.dns: catalog failover shadows store

@@ -99,3 +99,9 @@ def test_requests_are_searched_as_they_are_stored(pasted: str, expected: str) ->
 )
 def test_a_search_matches_names_and_labels(pasted: str, field: str, expected: bool) -> None:
     assert Search.of(pasted).matches(field) == expected
+
+
+@pytest.mark.parametrize("text", ["BÜCHER", "ücher.de", "xn--bcher", "https://Bücher.de/cart"])
+def test_an_international_name_is_found_in_either_spelling(text: str) -> None:
+    assert Search.of(text).matches("xn--9", "www.xn--bcher-kva.de")
+    assert not Search.of(text).matches("xn--9", "bucher.de")

@@ -165,7 +165,13 @@ class CertificatesQuery(Model):
     match: str = Field(
         default="",
         max_length=MAX_PASTED,
-        description="Text that a name or the app ID must contain, or a URL with such a hostname.",
+        description="Text that a name, app or tenant must contain, or a URL with such a hostname.",
+    )
+    state: Literal["valid", "failing", "ordering", "missing", "untrusted", "unused"] | None = Field(
+        default=None, description="Return only the certificates in this state."
+    )
+    sort: Literal["", "not_after", "-not_after"] = Field(
+        default="", description="The field to sort by instead of the name. `-` reverses the order."
     )
     limit: PageSize | None = Field(
         default=None, description="The page size. By default, all certificates are returned."
@@ -184,7 +190,7 @@ class CertificatesQuery(Model):
 
 
 class CertificateList(StoredPage):
-    """A page of certificates, sorted by name."""
+    """A page of certificates."""
 
     certificates: list[CertificateResource]
     found: int = Field(examples=[1], description="The number of matches on all pages.")

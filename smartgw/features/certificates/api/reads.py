@@ -6,12 +6,13 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import replace
 from functools import partial
 from itertools import chain
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from smartgw.base import slices
 from smartgw.base.hostnames import canonical_pattern
 from smartgw.base.pasted import Search
 from smartgw.base.permissions import Permission
+from smartgw.control.api.models import parse_unix_time
 from smartgw.control.api.operations import ApiRequest, Endpoints, OperationScope, Reply, endpoint
 from smartgw.control.api.responses import parameter, unavailable
 from smartgw.control.context import Context
@@ -39,6 +40,9 @@ from smartgw.state.config_state import Stored
 from smartgw.state.lookups import BY_TENANT
 from smartgw_certs.selection import Certificate
 lazy from smartgw.features.certificates.acme.status import CertificateStatus
+
+_LATEST: Final = 10**12 - 1
+"""In Unix seconds, later than any certificate can expire."""
 
 
 class _Entry(NamedTuple):
@@ -102,7 +106,7 @@ class CertificateReads(Endpoints, tag="certificates"):
             else self._renewed(call, query.app, merges=query.renew is None),
             () if query.renew else chain(self._supplied(call), self._files(call)),
         )
-        return Reply(await _page(entries, query) | body)
+        return Reply(await _page(entries, query, self._access.tenant_of) | body)
 
     def _renewed(
         self, call: ApiRequest, only_app: str | None, *, merges: bool
@@ -235,7 +239,11 @@ class CertificateReads(Endpoints, tag="certificates"):
         raise unknown_certificate(hostname)
 
 
-async def _page(entries: Iterable[_Entry | None], query: CertificatesQuery) -> dict[str, Any]:
+async def _page(
+    entries: Iterable[_Entry | None],
+    query: CertificatesQuery,
+    tenant_of: Callable[[str | None], str | None],
+) -> dict[str, Any]:
     """Return the fields of `CertificateList` that depend on the filters and the cursor."""
     search = Search.of(query.match)
     after = bytes.fromhex(query.cursor).decode(errors="replace")
@@ -243,14 +251,28 @@ async def _page(entries: Iterable[_Entry | None], query: CertificatesQuery) -> d
     def matches(entry: _Entry) -> bool:
         if query.app not in (None, entry.app_id):
             return False
-        if not search.text and not search.name:
-            return True
-        names = (entry.position.partition(" ")[0], entry.app_id or "", *entry.hostnames)
-        return search.matches(*names)
+        if search.text:
+            owners = filter(None, (entry.app_id, tenant_of(entry.app_id)))
+            if not search.matches(entry.position.partition(" ")[0], *owners, *entry.hostnames):
+                return False
+        return query.state is None or entry.describe()["state"] == query.state
 
     limit = query.limit or sys.maxsize
-    found = [entry async for entry in slices.sliced(entries) if entry and matches(entry)]
-    rows = sorted((row for row in found if row.position > after), key=lambda row: row.position)
-    certificates = [entry.describe() async for entry in slices.sliced(rows[:limit])]
-    cursor = rows[limit - 1].position.encode().hex() if len(rows) > limit else None
+    found = {
+        _place(entry, query.sort): entry
+        async for entry in slices.sliced(entries)
+        if entry and matches(entry)
+    }
+    places = sorted(place for place in found if place > after)
+    certificates = [found[place].describe() async for place in slices.sliced(places[:limit])]
+    cursor = places[limit - 1].encode().hex() if len(places) > limit else None
     return {"certificates": certificates, "found": len(found), "next_cursor": cursor}
+
+
+def _place(entry: _Entry, sort: str) -> str:
+    """Return a unique text that sorts like the entry. A missing certificate has expired first."""
+    if not sort:
+        return entry.position
+    not_after = entry.describe()["not_after"]
+    seconds = int(parse_unix_time(not_after)) if not_after else 0
+    return f"{_LATEST - seconds if sort.startswith('-') else seconds:012} {entry.position}"

@@ -125,7 +125,7 @@ class KeysQuery(SearchedPage):
             return False
         if self.tenant not in (None, key.tenant):
             return False
-        return self.search.matches(key.key_id, *key.apps, *map("=".join, key.labels))
+        return self.search.matches(key.key_id, key.tenant, *key.apps, *map("=".join, key.labels))
 
 
 class KeyRotationRequest(Model):

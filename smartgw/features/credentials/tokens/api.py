@@ -43,7 +43,7 @@ from smartgw.control.api.responses import (
 )
 from smartgw.control.api.revocation import BATCH_SIZE, commit_in_batches, revoked_effect
 from smartgw.control.context import Context
-from smartgw.features.apps.queries import app_tenant
+from smartgw.features.apps.queries import app_tenant, is_tenant_suspended
 from smartgw.features.credentials.tokens.delegation import (
     CUSTOMER_PERMISSIONS,
     can_manage,
@@ -159,6 +159,9 @@ class CallerInfo(Model):
     tenants: list[str] | None = Field(examples=[None], description="Null if not restricted.")
     apps: list[str] | None = Field(examples=[None], description="Null if not restricted.")
     expires: Time | None
+    suspended: bool = Field(
+        examples=[False], description="Whether all its tenants are suspended, so it cannot write."
+    )
 
 
 def new_token(
@@ -476,12 +479,14 @@ class TokensApi(Endpoints, tag="tokens"):
         """
         caller = call.service
         permissions = caller.permissions
+        state, tenants = self._context.state, permissions.tenants or ()
         info = CallerInfo(
             subject=caller.subject,
             permissions=sorted(permissions.granted) if caller.role is Role.SERVICE else [],
             tenants=None if permissions.tenants is None else sorted(permissions.tenants),
             apps=None if permissions.apps is None else sorted(permissions.apps),
             expires=None if math.isinf(caller.ends) else rfc3339(caller.ends),
+            suspended=bool(tenants) and all(is_tenant_suspended(state, name) for name in tenants),
         )
         return Reply(info)
 

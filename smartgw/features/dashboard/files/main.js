@@ -4,7 +4,13 @@ import { now } from "./core/format.js";
 import { render } from "./core/lit.js";
 import { Poller } from "./core/poller.js";
 import { matchPattern, readLocation, route, routerEvents } from "./core/router.js";
-import { redeemLinkCode, restoreSession, session, sessionEvents } from "./core/session.js";
+import {
+  checkSuspension,
+  redeemLinkCode,
+  restoreSession,
+  session,
+  sessionEvents,
+} from "./core/session.js";
 import { stylesLoaded } from "./core/styles.js";
 import { loadAppHeader } from "./shell/app-header.js";
 import { closeMenu, layout } from "./shell/layout.js";
@@ -72,6 +78,7 @@ async function load(target, entry) {
       requested.params.app ? loadAppHeader(requested.params.app) : null,
       // The count in the sidebar is not worth failing the view for.
       session.signedIn ? get("problems").then(updateProblems, () => {}) : null,
+      checkSuspension(),
       stylesLoaded(),
     ]);
     Object.assign(target, { data, app, loadedAt: now(), error: null });

@@ -8,6 +8,7 @@ from math import ceil
 from typing import Any, Final
 
 from smartgw.base.hostnames import WILDCARD
+from smartgw.base.pasted import in_unicode
 from smartgw.base.permissions import Permission
 from smartgw.control.api.models import page_of
 from smartgw.control.api.operations import (
@@ -130,15 +131,18 @@ class Domains(Endpoints, tag="domains"):
             is_hidden = claim.state == ClaimState.RELEASED and query.state is None
             return not is_hidden and self._status(claim).state is query.status
 
+        def texts_of(claim: DomainClaim) -> tuple[str, ...]:
+            app = get_app(state, claim.app_id)
+            tenant = app.tenant if app else None
+            return claim.domain, claim.app_id, tenant or "", *map("=".join, claim.labels)
+
         def matches(record: Record) -> bool:
             return (
                 isinstance(record, DomainClaim)
                 and call.service.permissions.covers_app(record.app_id)
                 and {query.app, query.app_id} <= {None, record.app_id}
                 and query.state in (None, record.state)
-                and query.search.matches(
-                    record.domain, record.app_id, *map("=".join, record.labels)
-                )
+                and (not query.match or query.search.matches(*texts_of(record)))
                 and query.matches_labels(record.labels)
                 and (query.status is None or has_status(record))
                 and (
@@ -435,6 +439,8 @@ class Domains(Endpoints, tag="domains"):
         return {
             # Platforms pass `next_step` on to their customers, whichever token they read it with.
             "status": status.view(reader) | {"next_step": status.next_step},
+            "unicode_name": in_unicode(claim.domain) if "xn--" in claim.domain else None,
+            "tenant": None if is_visitor else self._gateway.apps.tenant(claim.app_id),
             "advice": status.step_for(reader),
             "ready_to_switch": status.is_ready_to_switch,
             "redirect_active": redirect_target(state, claim) is not None,

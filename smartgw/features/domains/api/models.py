@@ -169,7 +169,11 @@ class Domain(Model):
     """An app's claim to a domain and whether the domain is live."""
 
     domain: str = Field(examples=["shop.example.com"])
+    unicode_name: str | None = Field(
+        examples=[None], description="An internationalized domain as people write it."
+    )
     app_id: str = Field(examples=["shop"])
+    tenant: str | None = Field(examples=["acme"], description="The app's. Null for sessions.")
     status: StatusView
     advice: str | None = Field(
         examples=[None],

@@ -40,6 +40,7 @@ from smartgw.features.rollouts.api.models import (
     PromoteQuery,
     RemoveGatewayQuery,
     RolloutList,
+    RolloutListQuery,
     RolloutQuery,
     RolloutView,
 )
@@ -255,7 +256,7 @@ class RolloutsApi(Endpoints, tag="changes"):
         ),
         scope=OperationScope.TENANTS,
     )
-    async def list_rollouts(self, call: ApiRequest) -> Reply:
+    async def list_rollouts(self, call: ApiRequest, query: RolloutListQuery) -> Reply:
         """List rollouts."""
         call.require_permission()
         durable, rollouts = self._store_and_service()
@@ -264,7 +265,7 @@ class RolloutsApi(Endpoints, tag="changes"):
         summaries = [
             _summary(call, item, desired, rollouts.tracker, undone.get(item.stored_as))
             for item in rollouts_in(desired)
-            if _is_visible(call, item)
+            if _is_visible(call, item) and query.tenant in (None, *(item.tenants or ()))
         ]
         return Reply({"rollouts": summaries})
 
@@ -519,6 +520,7 @@ def _summary(
     knows_author = all(map(call.can_access, rollout.author_tenants or (None,)))
     return {
         "id": rollout.id,
+        "tenants": list(rollout.tenants or ()),
         "state": state,
         "undone_by": undone_by,
         "has_failed": progress.has_failed,

@@ -4,7 +4,7 @@ from typing import Annotated, Any, Literal
 
 from pydantic import BeforeValidator, Field
 
-from smartgw.control.api.models import Model, Time
+from smartgw.control.api.models import Id, Model, Time
 from smartgw.features.rollouts.outcomes import RecordDiff, RollbackOffer
 from smartgw.features.rollouts.records import RolloutState, WaveStatus
 from smartgw.features.rollouts.strategy import Strategy
@@ -25,6 +25,9 @@ class RolloutSummary(Model):
     """A summary of a staged rollout."""
 
     id: str = Field(examples=["r-12"])
+    tenants: list[str] = Field(
+        examples=[["acme"]], description="Whose records it changes. Empty if any is the platform's."
+    )
     state: RolloutState = Field(
         examples=["paused"], description="A completed rollout that is undone is `rolled_back`."
     )
@@ -151,6 +154,12 @@ class RolloutList(Model):
     """Recent rollouts, newest first."""
 
     rollouts: list[RolloutSummary]
+
+
+class RolloutListQuery(Model):
+    """Selects rollouts."""
+
+    tenant: Id | None = Field(default=None, description="Return only this tenant's rollouts.")
 
 
 class RolloutQuery(Model):

@@ -28,6 +28,7 @@ from smartgw.control.api.responses import (
     unknown,
 )
 from smartgw.control.context import Context
+from smartgw.control.live_status import status_words
 from smartgw.features.apps.queries import name_holder, serving_app
 from smartgw.features.status.outages.availability import (
     availability,
@@ -86,6 +87,8 @@ class ListedOutage(Model):
     end: Time | None = Field(description="Null while the outage lasts.")
     duration_seconds: float = Field(examples=[252.0])
     state: OutageState = Field(examples=["down"], description="The worst state that it reached.")
+    label: str = Field(examples=["Down"], description="What to call the state on a page.")
+    chosen: bool = Field(examples=[False], description="Whether it is a suspension, not a fault.")
     reason: StatusReason | GatewayReason = Field(
         examples=["app_unreachable"], description="The first cause."
     )
@@ -328,6 +331,7 @@ def _describe(derived: Derived, now: float, *, with_gateways: bool) -> dict[str,
         "end": None if outage.end is None else rfc3339(outage.end),
         "duration_seconds": round(max(0.0, end - outage.start), 1),
         "state": outage.state,
+        **status_words(outage.state, outage.reason),
         "reason": outage.reason,
         "message": outage.message,
         **counts,

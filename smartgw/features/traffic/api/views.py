@@ -457,7 +457,8 @@ class View:
     def _host_text(self, key: HostKey) -> str:
         host = self._shown_host(key)
         state = host.condition(is_avoided=self._is_avoided(key))
-        return "\n".join((*key, state, host.reason, host.address or "", host.version, *host.apps))
+        names = (*host.apps, *filter(None, map(self._tenant_of, host.apps)))
+        return "\n".join((*key, state, host.reason, host.address or "", host.version, *names))
 
     def _host_row(self, key: HostKey, traffic: Tally, app_id: str | None = None) -> Json:
         """Describe a host. In the list for one of its apps, only that app's avoidance counts."""

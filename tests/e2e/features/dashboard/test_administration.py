@@ -15,6 +15,8 @@ from tests.support.gateways.tenant_gateways import Platform, run_platform
 
 pytestmark = pytest.mark.slow
 
+BUTTONS = "[...document.querySelectorAll('main button.btn')].map((button) => button.innerText)"
+
 
 @pytest.fixture(scope="module")
 def platform() -> Iterator[Platform]:
@@ -145,9 +147,10 @@ async def test_operator_manages_tenants(platform: Platform, chromium: Chromium) 
         await dashboard.click("Add tenant")
         await dashboard.fill("Tenant ID", "initech")
         await submit(dashboard, "Add tenant")
-        await dashboard.click("Edit initech")
+        await dashboard.click("initech")
+        await dashboard.click("Edit limits")
         await dashboard.fill("Plugins", "headers, rate_limit")
-        await dashboard.fill("Networks", "10.20.0.0/16")
+        await dashboard.fill("Private networks", "10.20.0.0/16")
         platform.call_ok("PATCH", "tenants/initech?wait=30", {"quotas": {"api_keys": 3}})
         await dashboard.click("Save")
         await dashboard.click("Reload")
@@ -159,6 +162,7 @@ async def test_operator_manages_tenants(platform: Platform, chromium: Chromium) 
         saved = settings_of(platform, "tenants/initech")
         assert (saved["plugins"], saved["quotas"]) == (["headers", "rate_limit"], {"api_keys": 3})
         assert main(command) == 0
+        await dashboard.go("tenants")
         await dashboard.click("Add tenant")
         await dashboard.fill("Tenant ID", "initech")
         await dashboard.click("Add tenant")
@@ -170,15 +174,18 @@ async def test_operator_manages_tenants(platform: Platform, chromium: Chromium) 
         assert settings_of(platform, "tenants/initech") == saved
 
         # This tenant has an app, but no record yet.
+        await dashboard.go("tenants/rival")
         for verb in ("Suspend", "Resume"):
-            await dashboard.click(f"{verb} rival")
+            await dashboard.click(verb)
             await submit(dashboard, f"{verb} tenant")
             assert settings_of(platform, "tenants/rival")["suspended"] == (verb == "Suspend")
 
         token = new_token(platform, "initech-ci", tenant="initech")
-        await dashboard.click("Delete initech")
+        await dashboard.go("tenants/initech")
+        await dashboard.click("Delete")
         await dashboard.wait_text("initech-ci", "dialog")
         await submit(dashboard, "Delete tenant")
+        await dashboard.wait_text("rival", "table")
         await dashboard.wait_no_text("initech", "table")
         wait_until(lambda: platform.call("GET", "whoami", token=token).status == 401)
 
@@ -223,6 +230,7 @@ async def test_others_cannot_administer(platform: Platform, chromium: Chromium, 
         for route, text in (("tenants", "acme"), ("tokens", advice)):
             await dashboard.go(route)
             await dashboard.wait_text(text, "main")
-            assert await dashboard.text("main button.btn") == "", route
+            buttons = await dashboard.page.evaluate(BUTTONS)
+            assert set(buttons) <= {"Show all quotas", "Zoom out"}, route
         if token:
             await dashboard.assert_never_received("rival")

@@ -120,7 +120,7 @@ async def test_filters_and_apex_records(site: Site, chromium: Chromium) -> None:
         await dashboard.click("customer=42")
         await dashboard.wait_no_text("unlabeled")
         await dashboard.assert_accessible()
-        await dashboard.click("Live")
+        await dashboard.fill("Status", "Live")
         await dashboard.wait_text("No domains match")
         await dashboard.go("apps/shop/domains/example.com")
         assert (await dashboard.page.evaluate(SHOWN_RECORDS))[1:] == [["A", "@", "127.0.0.1"]]
@@ -184,6 +184,27 @@ async def test_an_upload_without_renewal_can_be_deleted(
         await dashboard.click("Delete certificate")
         await dashboard.wait_dialog_closed()
     assert site.platform.call("GET", f"certificates/{name}").status == 404
+
+
+async def test_certificates_are_filtered_and_sorted(site: Site, chromium: Chromium) -> None:
+    names = ["late.sorted.test", "soon.sorted.test"]
+    for name, age in zip(names, (0, 3600), strict=True):
+        chain, key = shared_ca().sign([name], time.time() - age)
+        body = {"certificate": chain.decode(), "key": key.decode(), "renew": False}
+        site.platform.call_ok("PUT", f"certificates/{name}?wait=30", body)
+    path = "certificates?match=sorted&sort=not_after&limit=1"
+    cursor = site.platform.call_ok("GET", path)["next_cursor"]
+    (second,) = site.platform.call_ok("GET", f"{path}&cursor={cursor}")["certificates"]
+    assert second["name"] == names[0]
+    route = "certificates?match=sorted"
+    async with open_dashboard(chromium, site.platform.gateway, route=route) as dashboard:
+        for first in reversed(names):
+            await dashboard.click("Expires")
+            await dashboard.wait_text(first, "tbody tr")
+        await dashboard.fill("Status", "failing")
+        await dashboard.wait_no_text("sorted.test", "main")
+        await dashboard.fill("Status", second["state"])
+        await dashboard.wait_text(names[0], "tbody")
 
 
 async def test_a_live_domain_shows_what_is_served_and_can_move(

@@ -7,11 +7,14 @@ import pytest
 from tests.support.api.issuer import token
 from tests.support.browsers.browser import Chromium
 from tests.support.browsers.dashboard import PHONE_WIDTH, THEMES, open_dashboard
-from tests.support.gateways.gateway import wait_until
+from tests.support.gateways.gateway import BASE_DOMAIN, wait_until
 from tests.support.gateways.tenant_gateways import run_platform
 
 pytestmark = pytest.mark.slow
 
+FAILURES = 30
+APP_BAR_WIDTH = "parseFloat(document.querySelector('.lane-app .outage')?.getAttribute('width'))"
+REQUESTS = "table[aria-label='Requests of this outage']"
 VISIBLE_BARS = """
 ["app", "hostname", "gateway"].map((scope) =>
   [...document.querySelectorAll(`.lane-${scope} .outage`)]
@@ -32,6 +35,11 @@ async def test_a_tenant_sees_its_outages_on_a_timeline(chromium: Chromium, tmp_p
         wait_until(lambda: platform.call_ok("GET", "apps/shop")["status"]["live"])
         platform.call_ok("PATCH", "apps/shop?wait=30", {"state": "suspended"})
         wait_until(lambda: ends() == [False])
+        for _ in range(FAILURES):
+            assert gateway.request(f"shop.{BASE_DOMAIN}", "/checkout").status == 503
+        wait_until(
+            lambda: platform.call_ok("GET", "outages")["outages"][0]["failed_requests"] == FAILURES
+        )
         gateway.terminate()
         gateway.start()
         wait_until(lambda: ends() == [True, False])
@@ -41,7 +49,16 @@ async def test_a_tenant_sees_its_outages_on_a_timeline(chromium: Chromium, tmp_p
             await dashboard.wait_text("The gateway was stopped or drained.")
             await dashboard.wait_text(", ongoing")
             await dashboard.wait_text("Unavailable for")
+            await dashboard.wait_text("Suspended", "table[aria-label=Outages] .tone-neutral")
             assert await dashboard.page.evaluate(VISIBLE_BARS) == [1, 0, 1]
+            await dashboard.page.wait_for(f"{APP_BAR_WIDTH} > 5")  # zoomed to the fresh outage
+            await dashboard.click("Zoom out")
+            await dashboard.page.wait_for(f"{APP_BAR_WIDTH} < 1")
+            await dashboard.page.evaluate(
+                "document.querySelector('.lane-app .outage').dispatchEvent(new Event('click'))"
+            )
+            await dashboard.wait_text("GET /checkout", REQUESTS)
+            await dashboard.page.wait_for(f"{APP_BAR_WIDTH} > 5")
             await dashboard.screenshot(tmp_path / "outages.png")
             for theme in THEMES:
                 await dashboard.emulate(PHONE_WIDTH, theme)
@@ -50,3 +67,13 @@ async def test_a_tenant_sees_its_outages_on_a_timeline(chromium: Chromium, tmp_p
             await dashboard.wait_text("No outages in this period. The history begins at")
             await dashboard.click("90d")
             await dashboard.wait_text(", ongoing")
+
+            start = platform.call_ok("GET", "outages")["outages"][-1]["start"]
+            await dashboard.go("tenants/acme?outages=7d")
+            await dashboard.click(f"{start[:10]} {start[11:19]} UTC", within="shop")
+            await dashboard.wait_text("GET /checkout", REQUESTS)
+            await dashboard.screenshot(tmp_path / "tenant.png")
+            await dashboard.screenshot(tmp_path / "tenant-phone.png", PHONE_WIDTH)
+            await dashboard.click("View all requests of this outage")
+            await dashboard.wait_text("From: ")
+            await dashboard.wait_text("GET /checkout", "tbody")

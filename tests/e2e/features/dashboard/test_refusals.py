@@ -134,9 +134,10 @@ async def test_a_policy_that_is_in_use_keeps_its_people(platform, chromium):
 async def test_a_deleted_tenant_is_added_again(platform, chromium):
     platform.call_ok("PUT", "tenants/initech", {})
     platform.call_ok("DELETE", "tenants/initech?wait=30")
-    async with open_dashboard(chromium, platform.gateway, route="tenants") as dashboard:
-        await dashboard.click("Delete acme")
+    async with open_dashboard(chromium, platform.gateway, route="tenants/acme") as dashboard:
+        await dashboard.click("Delete")
         await dashboard.wait_text("Delete the apps of acme first", "#toasts")
+        await dashboard.click("Tenants")
         await dashboard.click("Add tenant")
         await dashboard.fill("Tenant ID", "Acme Corp")
         await dashboard.click("Add tenant")
@@ -146,7 +147,7 @@ async def test_a_deleted_tenant_is_added_again(platform, chromium):
         await dashboard.wait_text("smartgw tenants create initech --force", CONFIRMATION)
         await dashboard.click("Accept these effects")
         await dashboard.wait_text("initech", "table")
-        await dashboard.go("usage/quotas?tenant=acmee")
+        await dashboard.go("tenants/acmee")
         await dashboard.wait_text("There is no tenant “acmee”. Did you mean “acme”?")
         assert await dashboard.text("table") == ""
 

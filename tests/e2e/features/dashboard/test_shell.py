@@ -25,7 +25,7 @@ from tests.support.state.state_stores import BUCKET
 
 VIEWS = (
     *("", "apps", "add-app", "hosts", "requests", "domains", "certificates", "keys", "usage"),
-    *("rollouts", "changes", "search?q=shop", "no-such-page"),
+    *("rollouts", "changes", "tenants", "tenants/default", "search?q=shop", "no-such-page"),
 )
 APP_TABS = ("", "/rules", "/domains", "/keys", "/requests", "/usage", "/changes", "/settings")
 UNKNOWN_SETTING = "nonsense: is not a known setting"

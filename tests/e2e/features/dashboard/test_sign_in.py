@@ -1,11 +1,14 @@
 """Signing in at the gateway's own hostname, in Chromium and with a real provider."""
 
+import time
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import pytest
 
+from smartgw.features.credentials.tokens.records import ApiToken, digest_of
+from smartgw.state.kinds import decode
 from tests.support.api.issuer import token as jwt
 from tests.support.browsers.browser import Chromium
 from tests.support.browsers.dashboard import (
@@ -18,6 +21,7 @@ from tests.support.browsers.dashboard import (
 from tests.support.clients.tls import https_settings, write_certificate
 from tests.support.gateways.tenant_gateways import Platform, run_platform
 from tests.support.services.oidc import NodeProvider, oidc_settings
+from tests.support.state.shared_state import write_records
 
 pytestmark = pytest.mark.external
 
@@ -97,6 +101,35 @@ async def test_a_tenant_uses_single_sign_on_and_signs_out(site: Site, browser: C
         await dashboard.click("Sign out")
         await dashboard.wait_text(SINGLE_SIGN_ON)
         assert site.platform.call("GET", "apps", token=token).status == 401
+
+
+async def test_a_session_expires_and_signing_in_again_returns_to_the_page(
+    site: Site, browser: Chromium
+) -> None:
+    platform = site.platform
+    async with open_url(browser, f"{site.url}#/tenants/acme") as dashboard:
+        await dashboard.click(SINGLE_SIGN_ON)
+        await sign_in_at_provider(dashboard, "ann")
+        await dashboard.wait_text("acme-shop", "main")
+        await dashboard.go("keys")
+        token = await dashboard.page.evaluate(STORED_TOKEN)
+
+        # The record moves the end of its eight hours, and the gateway notices the time by itself.
+        stored = platform.stored_values().items()
+        (session,) = (
+            decode(key, value) for key, value in stored if digest_of(token).encode() in value
+        )
+        assert isinstance(session, ApiToken)
+        bucket = platform.cluster.bucket_of(platform.gateway).name
+        ending = replace(session, expires=time.time() + 2)
+        write_records(platform.cluster.nats.port, bucket, {session.key: ending})
+        await dashboard.wait_text("Your session has ended")
+        assert await dashboard.page.evaluate(STORED_TOKEN) is None
+        assert platform.call("GET", "apps", token=token).status == 401
+
+        await dashboard.click(SINGLE_SIGN_ON)
+        await dashboard.wait_text("acme-shop", "main")
+        assert await dashboard.page.evaluate("location.href") == f"{site.url}#/keys"
 
 
 async def test_a_person_without_a_grant_can_switch_accounts(site: Site, browser: Chromium) -> None:

@@ -81,7 +81,7 @@ async def test_search_takes_what_was_pasted(
         await dashboard.screenshot(tmp_path / "search.png", PHONE_WIDTH)
 
         await dashboard.go(f"explain?url={quote(pasted)}")
-        await dashboard.wait_text(request_id, RESULTS)
+        await dashboard.wait_text(request_id, "main .details")
         await dashboard.go(f"explain?url={app}")
         await dashboard.wait_text("A host serves this request.")
         await dashboard.go(f"requests?match={quote(url)}")
@@ -92,6 +92,21 @@ async def test_search_takes_what_was_pasted(
     assert "200 ok" in run(gateway, capsys, "explain", pasted)
     assert request_id in run(gateway, capsys, "requests", "--match", url)
     assert "search the access log" in run(gateway, capsys, "explain", "0123456789abcdef-1")
+
+
+async def test_a_retried_request_is_found_once_with_its_cause(
+    federation: Federation, gateway: Gateway, chromium: Chromium
+) -> None:
+    hostname = Federation.hostname(federation.app("c2"))
+    request_id = "order-4711"
+    for _ in range(2):
+        assert gateway.request(hostname, "/", "GET", f"X-Request-Id: {request_id}").status == 503
+    wait_until(lambda: len(call(gateway, "GET", f"requests?id={request_id}")["requests"]) > 1)
+    async with open_dashboard(chromium, gateway, route=f"search?q={request_id}") as dashboard:
+        assert (await dashboard.text(RESULTS)).count(request_id) == 1
+        await dashboard.click(request_id)
+        await dashboard.wait_text("What happened", "main")
+        assert not await dashboard.text(RESULTS)
 
 
 async def test_a_long_list_has_a_total_and_a_way_back(gateway: Gateway, chromium: Chromium) -> None:
@@ -135,8 +150,8 @@ async def test_actions_say_what_they_will_do(
         await dashboard.wait_text("open downloads, streams and WebSockets are cut off", DIALOG)
         await dashboard.click("Cancel")
 
-        await dashboard.go("tenants")
-        await dashboard.click("Suspend", within="initrode")
+        await dashboard.go("tenants/initrode")
+        await dashboard.click("Suspend")
         await dashboard.wait_text("apps of tenant initrode get 503", DIALOG)
         await dashboard.click("Cancel")
 

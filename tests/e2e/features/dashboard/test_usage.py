@@ -139,8 +139,7 @@ async def test_a_tenant_sees_only_its_own_usage_and_quotas(
         await dashboard.go("apps/idle/usage")
         await dashboard.wait_text("No usage in the last 7 days")
         await dashboard.assert_accessible()
-        await dashboard.go("usage")
-        await dashboard.click("Quotas")
+        await dashboard.click("Your tenant")
         await dashboard.wait_text("2 of 1,000")
         assert not await dashboard.can_click("Edit Apps")
         await dashboard.assert_never_received("rival")
@@ -167,10 +166,7 @@ async def test_a_key_is_shown_with_its_name_and_remaining_budget(
 
 
 async def test_the_operator_changes_a_quota(platform: Platform, chromium: Chromium) -> None:
-    async with open_dashboard(chromium, platform.gateway, route="usage/quotas") as dashboard:
-        await dashboard.wait_text("the tenant acme")
-        await dashboard.fill("Tenant", "rival")
-        await dashboard.wait_text("the tenant rival")
+    async with open_dashboard(chromium, platform.gateway, route="tenants/rival") as dashboard:
         await dashboard.click("Edit Apps")
         await dashboard.fill("Apps", "1")
         await dashboard.click("Save")
@@ -183,6 +179,7 @@ async def test_the_operator_changes_a_quota(platform: Platform, chromium: Chromi
         await dashboard.click("Save")
         await dashboard.wait_text("Someone else changed this")
         await dashboard.click("Reload")
+        await dashboard.settle()
         await dashboard.click("Edit API keys")
         await dashboard.fill("API keys", "7")
         await dashboard.click("Save")
@@ -196,7 +193,8 @@ async def test_the_operator_changes_a_quota(platform: Platform, chromium: Chromi
         await run_shown_command(platform, dashboard, "dialog")
         assert platform.call_ok("GET", "tenants/rival")["apps"] is None
     async with open_dashboard(
-        chromium, platform.gateway, route="usage/quotas", write=False
+        chromium, platform.gateway, route="tenants/rival", write=False
     ) as dashboard:
+        await dashboard.click("Show all quotas")
         await dashboard.wait_text("Stored bytes")
         assert not await dashboard.can_click("Edit Apps")

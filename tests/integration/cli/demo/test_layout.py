@@ -39,6 +39,7 @@ def test_the_ports_follow_the_option_and_avoid_a_real_machine(
     assert [machine.ports["https"] for machine in moved.machines] == [21_480, 21_481]
     for machine in Layout.plan(tmp_path, clusters=7, port=8080).machines:
         assert set(machine.ports.values()).isdisjoint(astuple(Ports()))
+        assert machine.ports["dns"] not in [other.ports["dns"] for other in moved.machines]
 
 
 def test_only_an_intact_installation_with_the_same_options_is_reused(tmp_path: Path) -> None:

@@ -54,7 +54,10 @@ READS = f"""
     traffic/apps/{OLD.app}/models traffic/history?app={OLD.app} requests?app={OLD.app}
     usage?tenant={OLD.tenant} budgets?app={OLD.app} budgets?tenant={OLD.tenant}
     changes?app={OLD.app} whoami installer discovery/owner?app={OLD.app} outages?app={OLD.app}
-    names?kind=app&prefix={OLD.app}
+    names?kind=app&prefix={OLD.app} names?kind=tenant&prefix={OLD.tenant}
+    tenants/{OLD.tenant}/tokens traffic/apps?tenant={OLD.tenant} domains?tenant={OLD.tenant}
+    outages?tenant={OLD.tenant} changes?tenant={OLD.tenant} certificates?tenant={OLD.tenant}
+    hosts?tenant={OLD.tenant} requests?tenant={OLD.tenant} rollouts?tenant={OLD.tenant}
 """.split()
 OPERATOR_READS = [f"explain?host={OLD.domain}", f"apps/{OLD.app}/host-presence"]
 TENANT_READS = """
@@ -256,7 +259,8 @@ async def test_no_call_about_one_customer_visits_the_others(tmp_path, monkeypatc
     monkeypatch.setattr("smartgw.features.status.apps.enrolled.CONNECT_SECONDS", 0.0)
     # The first checks of the added domains would outlast several walks, and overlap each slow call.
     monkeypatch.setattr(
-        "smartgw.features.domains.service.DomainWatcher._start_due", lambda *_: None
+        "smartgw.features.domains.service.DomainWatcher._start_due",
+        lambda watcher, _: watcher._due.clear(),  # it would not sleep while a check is due
     )
     # The added apps have no hosts. Their problems would fill the capped list at some point in time.
     monkeypatch.setattr(

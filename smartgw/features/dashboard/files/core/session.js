@@ -12,6 +12,9 @@ import {
 const WHOAMI = "api/v3/whoami";
 const SESSION_TOKEN = /^(sgw_servicetoken_[0-9a-f]+_session\.|smartgw-dashboard-)/;
 const NOTICE_KEY = "smartgw-notice";
+const SUSPENSION_MAX_AGE_MS = 10_000;
+
+let checkedAt = 0;
 
 export const session = {
   signedIn: false,
@@ -24,6 +27,8 @@ export const session = {
   apps: null,
   /** @type {string | null} */
   expires: null,
+  /** Whether the token's tenants are suspended, so that it can only read. */
+  suspended: false,
   /** Why the user has to sign in, if there is a particular reason. */
   notice: "",
 };
@@ -33,7 +38,7 @@ export const sessionEvents = new EventTarget();
 
 /** @param {string} permission Such as "write". */
 export function can(permission) {
-  return session.permissions.includes(permission);
+  return session.permissions.includes(permission) && (permission === "read" || !session.suspended);
 }
 
 /** A token for some apps cannot use what a tenant's apps share, such as keys and policies. */
@@ -43,6 +48,10 @@ export function hasAllApps() {
 
 export function isOperator() {
   return session.signedIn && session.tenants === null && hasAllApps();
+}
+
+export function seesSeveralTenants() {
+  return hasAllApps() && session.tenants?.length !== 1;
 }
 
 /**
@@ -59,10 +68,17 @@ async function identify(token) {
 }
 
 /** @param {any} caller The response of `whoami`. */
-function begin({ subject, permissions, tenants, apps, expires }) {
-  const caller = { subject, permissions, tenants, apps, expires };
+function begin(caller) {
   Object.assign(session, caller, { signedIn: true, notice: "" });
+  checkedAt = Date.now();
   forgetPendingReads();
+}
+
+/** Notices that the operator has suspended or resumed the user's tenant. Never throws. */
+export async function checkSuspension() {
+  if (!session.tenants || Date.now() - checkedAt < SUSPENSION_MAX_AGE_MS) return;
+  checkedAt = Date.now();
+  session.suspended = (await identify().catch(() => session)).suspended;
 }
 
 /**

@@ -13,6 +13,9 @@ import { brand, problemCount, sidebar } from "./sidebar.js";
 /** @type {Record<number, string>} */
 const ERROR_TITLES = { 403: "You do not have access to this page", 404: "Not found" };
 
+const SUSPENDED =
+  "Your tenant is suspended, so its apps are not served and you cannot make changes. Ask the operator to resume it.";
+
 /** Whether the navigation is expanded on a phone. */
 let isMenuOpen = false;
 
@@ -52,7 +55,7 @@ function searchForm() {
   return html`<form class="search-box" role="search" @submit=${search}>
     ${icon("search")}
     <input id="search" name="text" class="form-control" type="search" autocomplete="off"
-      placeholder="Search" aria-label="Search for an app, host, domain, URL or request ID">
+      placeholder="Search" aria-label="Search for a tenant, app, host, domain, URL or request ID">
     <kbd aria-hidden="true">/</kbd>
   </form>`;
 }
@@ -125,6 +128,7 @@ export function layout(screen) {
     </header>
     <main id="content" class="content" tabindex="-1">
       <div class="content-width">
+        ${session.suspended ? html`<div class="mb-3">${notice("neutral", SUSPENDED)}</div>` : nothing}
         ${route.params.app ? appHeader(route.params.app, screen.app) : nothing}
         ${keyed(screen.path, content(screen))}
       </div>

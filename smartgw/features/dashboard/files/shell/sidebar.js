@@ -1,7 +1,14 @@
 // The main navigation, the theme switch and the signed-in user.
 import { count } from "../core/format.js";
 import { href, readLocation } from "../core/router.js";
-import { can, hasAllApps, isOperator, session, signOut } from "../core/session.js";
+import {
+  can,
+  hasAllApps,
+  isOperator,
+  seesSeveralTenants,
+  session,
+  signOut,
+} from "../core/session.js";
 import { chooseTheme, chosenTheme } from "../core/theme.js";
 import { html, icon, iconButton, nothing } from "../ui/index.js";
 import { activeProblems, problemTotal } from "./problems.js";
@@ -39,12 +46,18 @@ const GROUPS = [
   {
     heading: "Administration",
     items: [
-      { label: "Tenants", section: "tenants", icon: "diagram-3", isShown: hasAllApps },
+      { label: "Tenants", section: "tenants", icon: "diagram-3", isShown: seesSeveralTenants },
       {
         label: "API tokens",
         section: "tokens",
         icon: "lock",
         isShown: isOperator,
+      },
+      {
+        label: "Your tenant",
+        section: "tenants",
+        icon: "diagram-3",
+        isShown: () => hasAllApps() && !seesSeveralTenants(),
       },
     ],
   },

@@ -6,6 +6,7 @@ export { confirmEffects } from "./confirm.js";
 export { cli, command, copyable } from "./copy.js";
 export { dialog } from "./dialog.js";
 export { checkFields, field, fieldError, formValues, showFieldError } from "./field.js";
+export { filterChips, selectFilter, tenantFilter } from "./filters.js";
 export { icon } from "./icon.js";
 export { findNames, namesOf, unknownName } from "./names.js";
 export { card, details, emptyState, inlineCode, page, stat, stats, time } from "./page.js";

@@ -4,11 +4,11 @@ import { count } from "../core/format.js";
 import { html, live, nothing, repeat } from "../core/lit.js";
 import { route, setQuery } from "../core/router.js";
 import { button } from "./button.js";
+import { FIRST_PAGE, setFilter, tenantFilter } from "./filters.js";
 import { icon } from "./icon.js";
 import { emptyState } from "./page.js";
 
 const PAGE_SIZE = 50;
-const FIRST_PAGE = { offset: "", cursor: "", trail: "" };
 
 /** @typedef {import("../core/router.js").Route} Route */
 
@@ -31,6 +31,7 @@ const FIRST_PAGE = { offset: "", cursor: "", trail: "" };
  * @property {string | null} [nextCursor] Enables paging by cursor instead. Null on the last page.
  * @property {number} [pageSize] For paging by cursor, if the query is not that of `listQuery`.
  * @property {string | boolean} [search] Shows a search box, optionally with this placeholder.
+ * @property {boolean} [byTenant] Shows the tenant filter, which is part of `listQuery`.
  * @property {unknown} [toolbar] Controls next to the search box.
  * @property {unknown} [empty] Shown instead of a table without rows.
  */
@@ -40,9 +41,9 @@ const FIRST_PAGE = { offset: "", cursor: "", trail: "" };
  * @param {Route} current
  */
 export function listQuery(current) {
-  const { match, sort, cursor } = current.query;
+  const { match, sort, cursor, tenant } = current.query;
   const offset = current.query.offset && String(offsetOf(current));
-  return { match, sort, offset, cursor, limit: PAGE_SIZE };
+  return { match, sort, offset, cursor, tenant, limit: PAGE_SIZE };
 }
 
 /** @param {Route} current */
@@ -147,7 +148,7 @@ function searchBox({ label, search }) {
   const text = typeof search === "string" ? search : `Search ${label.toLowerCase()}`;
   /** @param {Event} event */
   const onInput = (event) => {
-    setQuery({ ...FIRST_PAGE, match: /** @type {HTMLInputElement} */ (event.target).value });
+    setFilter("match", /** @type {HTMLInputElement} */ (event.target).value);
   };
   return html`<div class="search-box table-search">
     ${icon("search")}
@@ -209,7 +210,7 @@ function offsetPager(options) {
 }
 
 /** @param {TableOptions} options */
-function placeholder({ search, empty, found }) {
+function placeholder({ search, empty, found, byTenant }) {
   if (found && (offsetOf(route) || route.query.cursor)) {
     const action = button({ label: "Go to the first page", onClick: () => setQuery(FIRST_PAGE) });
     return emptyState({ title: "The list ends before this page", action });
@@ -222,14 +223,18 @@ function placeholder({ search, empty, found }) {
       action: button({ label: "Clear search", onClick: () => setQuery({ match: "" }) }),
     });
   }
+  if (byTenant && route.query.tenant) {
+    const action = button({ label: "Show all tenants", onClick: () => setFilter("tenant", "") });
+    return emptyState({ title: `Nothing to show for tenant ${route.query.tenant}`, action });
+  }
   return typeof empty === "object" ? empty : emptyState({ title: empty ?? "Nothing here yet" });
 }
 
 /** @param {TableOptions} options */
 export function table(options) {
-  const { rows, search, toolbar, nextCursor } = options;
+  const { rows, search, byTenant, toolbar, nextCursor } = options;
   const tools = html`<div class="table-toolbar">
-    ${search ? searchBox(options) : nothing}${toolbar}
+    ${search ? searchBox(options) : nothing}${byTenant ? tenantFilter() : nothing}${toolbar}
   </div>`;
   return html`<div class="table-frame">
     ${search || toolbar ? tools : nothing}

@@ -177,7 +177,7 @@ export default {
       loadTraffic(route),
       get("hosts", { app: appId, limit: MAX_HOSTS }),
       get("requests", { app: appId, failed: "true", limit: MAX_REQUESTS }),
-      loadOutages(route),
+      loadOutages(route, { app: appId }),
       loadConfiguration(route.params),
     ]);
     const models = configuration.record?.catalog && (await loadModels(route));

@@ -4,7 +4,6 @@ import { plural } from "../core/format.js";
 import { coverageNote, emptyState, html, listQuery, nothing, page, table } from "../ui/index.js";
 import { appColumns } from "./apps/columns.js";
 import { addAppButton } from "./shared/common.js";
-import { filterChips } from "./shared/filters.js";
 
 /** @type {import("../core/router.js").View} */
 export default {
@@ -12,13 +11,13 @@ export default {
 
   load(route) {
     const { offset, ...query } = listQuery(route);
-    return get("traffic/apps", { ...query, cursor: offset, tenant: route.query.tenant });
+    return get("traffic/apps", { ...query, cursor: offset });
   },
 
   render({ apps, found, total, coverage }, { query }) {
     const empty = emptyState({
       icon: "box",
-      title: query.tenant ? `Tenant ${query.tenant} has no apps` : "No apps yet",
+      title: "No apps yet",
       text: "An app gets its own URL, and is served by the hosts that you connect to it.",
       action: addAppButton(),
     });
@@ -37,8 +36,8 @@ export default {
         rows: apps,
         key: (app) => app.app_id,
         found,
-        search: total > 0 && "Search apps",
-        toolbar: query.tenant && filterChips({ tenant: "Tenant" }),
+        search: (total > 0 || Boolean(query.tenant)) && "Search apps",
+        byTenant: true,
         empty,
       })}`,
     );

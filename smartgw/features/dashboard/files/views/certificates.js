@@ -2,7 +2,7 @@
 import { get } from "../core/api.js";
 import { href } from "../core/router.js";
 import { isOperator } from "../core/session.js";
-import { button, emptyState, html, listQuery, page, table } from "../ui/index.js";
+import { button, emptyState, html, listQuery, page, selectFilter, table } from "../ui/index.js";
 import { certificateColumns, uploadButton } from "./certificates/shared.js";
 
 function notConfigured() {
@@ -25,8 +25,21 @@ function noCertificates() {
   });
 }
 
-/** @param {any} list */
-function certificateTable(list) {
+const STATES = {
+  valid: "Valid",
+  ordering: "Ordering",
+  failing: "Renewal failed",
+  missing: "Not issued or expired",
+  untrusted: "Not trusted",
+  unused: "Not in use",
+};
+
+/**
+ * @param {any} list
+ * @param {string | undefined} state
+ */
+function certificateTable(list, state) {
+  const empty = list.automatic ? noCertificates() : notConfigured();
   return table({
     label: "Certificates",
     columns: certificateColumns({ withApp: true }),
@@ -35,21 +48,23 @@ function certificateTable(list) {
     found: list.found,
     nextCursor: list.next_cursor,
     search: "Search by hostname or app",
-    empty: list.automatic ? noCertificates() : notConfigured(),
+    byTenant: true,
+    toolbar: selectFilter("state", "Status", STATES),
+    empty: state ? "No certificates match the filter" : empty,
   });
 }
 
 /** @type {import("../core/router.js").View} */
 export default {
   title: "Certificates",
-  load: (route) => get("certificates", listQuery(route)),
-  render: (list) =>
+  load: (route) => get("certificates", { ...listQuery(route), state: route.query.state }),
+  render: (list, { query }) =>
     page(
       {
         title: "Certificates",
         subtitle: "Ordered automatically, uploaded, or loaded from files.",
         actions: list.automatic || isOperator() ? uploadButton() : undefined,
       },
-      certificateTable(list),
+      certificateTable(list, query.state),
     ),
 };

@@ -43,8 +43,8 @@ export default {
 
 /** @param {import("../core/router.js").Route} route */
 async function loadList(route) {
-  const { match, cursor, limit } = listQuery(route);
-  return get("changes", { app: route.params.app, match, cursor, limit, rollback: "true" });
+  const { match, cursor, limit, tenant } = listQuery(route);
+  return get("changes", { app: route.params.app, tenant, match, cursor, limit, rollback: "true" });
 }
 
 /** @type {WeakMap<object, any[]>} A diff can be large, so it is loaded once per visit. */
@@ -78,6 +78,7 @@ function changeTable({ changes, found, next_cursor: nextCursor, complete }) {
     empty,
     key: (row) => `${row.request_id} ${row.action} ${row.subject} ${row.generation}`,
     search: "Search changes",
+    byTenant: true,
     columns: [
       { title: "Change", cell: changeLink },
       { title: "Status", cell: statusBadge },

@@ -28,6 +28,7 @@ import {
   domainPath,
   domainStatus,
   hasEnded,
+  labelDomainButton,
   moveDomainButton,
   pauseDomainButton,
   redirectDomainButton,
@@ -208,7 +209,7 @@ export default {
     return { claim, certificate };
   },
   render({ claim, certificate }) {
-    const title = html`<span class="me-2">${claim.domain}</span>${domainStatus(claim)}`;
+    const title = html`<span class="me-2">${claim.unicode_name ?? claim.domain}</span>${domainStatus(claim)}`;
     const explained = statusNotice({ ...claim.status, next_step: claim.advice });
     if (hasEnded(claim)) {
       return page({ title, actions: addAgainButton(claim) }, explained);
@@ -216,11 +217,16 @@ export default {
     const actions = [
       claim.movable_from ? moveDomainButton(claim) : nothing,
       claim.state === "proven" ? addAgainButton(claim) : nothing,
+      labelDomainButton(claim),
       redirectDomainButton(claim),
       pauseDomainButton(claim),
       removeDomainButton(claim),
     ];
-    const heading = { title, subtitle: domainLabels(claim), actions };
+    const heading = {
+      title,
+      subtitle: [claim.unicode_name && `${claim.domain} `, domainLabels(claim)],
+      actions,
+    };
     // The records, the certificate and the checks are those of the other app until the move.
     if (claim.movable_from) return page(heading, explained);
     return page(heading, [

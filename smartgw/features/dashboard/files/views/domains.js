@@ -1,17 +1,17 @@
 // The custom domains of all apps, or the domains and certificates of one app.
 import { get } from "../core/api.js";
-import { humanize } from "../core/format.js";
-import { href, setQuery } from "../core/router.js";
+import { href } from "../core/router.js";
 import { isOperator } from "../core/session.js";
 import {
   button,
   card,
   emptyState,
+  filterChips,
   html,
   listQuery,
   nothing,
   page,
-  segmented,
+  selectFilter,
   table,
 } from "../ui/index.js";
 import { certificateColumns, uploadButton } from "./certificates/shared.js";
@@ -24,8 +24,16 @@ import {
   hasEnded,
   removeDomainButton,
 } from "./domains/actions.js";
+import { appLink, tenantColumn } from "./shared/common.js";
 
 const PREVIEW_ROWS = 20;
+const STATUSES = {
+  live: "Live",
+  degraded: "Degraded",
+  pending: "Pending",
+  read_only: "Read-only",
+  down: "Down or paused",
+};
 
 /** @typedef {import("../ui/table.js").Column} Column */
 
@@ -35,11 +43,16 @@ function rowAction(claim) {
   return actionButton(claim, { small: true });
 }
 
-/** @type {Column} */
-const APP_COLUMN = {
-  title: "App",
-  cell: ({ app_id }) => html`<a href=${href("apps", app_id)}>${app_id}</a>`,
-};
+/** @param {any} claim */
+function nameCell(claim) {
+  const { domain, unicode_name: unicode, redirect_to: target } = claim;
+  const redirect = claim.redirect_active
+    ? `Redirects to ${target}`
+    : `Inactive redirect to ${target}`;
+  const notes = [unicode && domain, target && redirect, domainLabels(claim)];
+  return html`<a class="hostname" href=${domainHref(claim)}>${unicode ?? domain}</a>
+    ${notes.filter((note) => note?.length).map((note) => html`<div class="cell-note">${note}</div>`)}`;
+}
 
 /** @param {any} claim */
 function statusCell(claim) {
@@ -47,30 +60,27 @@ function statusCell(claim) {
   return [domainStatus(claim), reason ? html`<div class="cell-note">${message}</div>` : nothing];
 }
 
-/** @param {Record<string, string>} query */
-function filters({ status = "", ready_to_switch = "", label }) {
-  const states = segmented({
-    label: "Status",
-    options: ["", "live", "degraded", "pending", "read_only", "down"].map((value) => ({
-      value,
-      label: humanize(value || "all"),
-    })),
-    value: status,
-    onChange: (value) => setQuery({ status: value, cursor: "" }),
-  });
-  const readiness = segmented({
-    label: "Ready to switch",
-    options: [
-      { value: "", label: "Any" },
-      { value: "true", label: "Ready to switch" },
-      { value: "false", label: "Not ready" },
-    ],
-    value: ready_to_switch,
-    onChange: (value) => setQuery({ ready_to_switch: value, cursor: "" }),
-  });
-  const onClick = () => setQuery({ label: "", cursor: "" });
-  const clear = label ? button({ label: `Clear ${label}`, small: true, onClick }) : nothing;
-  return [states, readiness, clear];
+/**
+ * @param {{withApp: boolean}} options
+ * @returns {Column[]}
+ */
+export function domainColumns({ withApp }) {
+  /** @type {Column} */
+  const app = { title: "App", cell: (claim) => appLink(claim.app_id) };
+  return [
+    { title: "Domain", cell: nameCell },
+    { title: "Status", cell: statusCell },
+    ...(withApp ? [app] : []),
+    ...tenantColumn(),
+  ];
+}
+
+function filters() {
+  return [
+    selectFilter("status", "Status", STATUSES),
+    selectFilter("ready_to_switch", "Ready to switch", { true: "Yes", false: "No" }),
+    filterChips({ label: "Label" }),
+  ];
 }
 
 /**
@@ -89,10 +99,7 @@ function domainTable(list, appId, query) {
   return table({
     label: "Domains",
     columns: [
-      { title: "Domain", cell: (claim) => html`<a href=${domainHref(claim)}>${claim.domain}</a>` },
-      ...(appId ? [] : [APP_COLUMN]),
-      { title: "Status", cell: statusCell },
-      { title: "Labels", cell: domainLabels },
+      ...domainColumns({ withApp: !appId }),
       { title: "Actions", actions: true, cell: rowAction },
     ],
     rows: list.domains,
@@ -100,7 +107,8 @@ function domainTable(list, appId, query) {
     found: list.found,
     nextCursor: list.next_cursor,
     search: true,
-    toolbar: filters(query),
+    byTenant: true,
+    toolbar: filters(),
     empty: isFiltered ? "No domains match the filter" : noDomains,
   });
 }
@@ -162,7 +170,9 @@ export default {
         ready_to_switch,
       }),
       app ? get("certificates", { app, limit: PREVIEW_ROWS }) : null,
-      !app && isOperator() ? get("dns/zones", { limit: PREVIEW_ROWS }) : null,
+      !app && !route.query.tenant && isOperator()
+        ? get("dns/zones", { limit: PREVIEW_ROWS })
+        : null,
     ]);
     return { domains, certificates, zones };
   },

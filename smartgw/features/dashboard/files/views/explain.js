@@ -1,11 +1,12 @@
 // Explains how a URL, an app or a past request is handled, without sending a request to the app.
 import { ApiError, errorMessage } from "../core/api.js";
-import { setQuery } from "../core/router.js";
+import { href, setQuery } from "../core/router.js";
 import { card, cli, command, field, formValues, html, nothing, notice, page } from "../ui/index.js";
+import { viewAll } from "./shared/common.js";
 import { explanation, loadExplanation } from "./shared/explanation.js";
 import { loadHelp } from "./shared/help.js";
 import { requestFacts } from "./shared/request-table.js";
-import { requestNote, resultsOf, resultsTable, search } from "./shared/search.js";
+import { requestNote, requestsIn, resultsOf, resultsTable, search } from "./shared/search.js";
 
 const METHODS = ["GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS"];
 
@@ -31,15 +32,16 @@ async function explain(url, method) {
 
 /** @param {{url: string, method: string, result?: any, error?: ApiError, answers: any[], help: any}} answer */
 function resultCard({ url, method, result, error, answers, help }) {
-  /** @type {import("./shared/types.js").RecentRequest[]} */
-  const requests = answers.flatMap(({ response }) => response?.requests ?? []);
-  // The gateway that the client called knows what the client got.
-  const past = requests.find((request) => !request.from_cluster) ?? requests[0];
-  const recorded = past
-    ? card({ title: "What was recorded" }, requestFacts(past, help.errors[past.reason]))
-    : nothing;
+  const [past] = requestsIn(answers);
+  if (past) {
+    const actions = viewAll("records of this request", href("requests", { id: past.request_id }));
+    return card(
+      { title: "What was recorded", actions },
+      requestFacts(past, help.errors[past.reason]),
+    );
+  }
   const matches = resultsOf(answers);
-  if (matches.length) return html`${recorded}${resultsTable(matches)}`;
+  if (matches.length) return resultsTable(matches);
   const note = requestNote(answers);
   return card(
     { title: `${method} ${url}` },

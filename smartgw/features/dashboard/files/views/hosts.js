@@ -6,6 +6,7 @@ import {
   button,
   coverageNote,
   emptyState,
+  filterChips,
   html,
   listQuery,
   nothing,
@@ -14,7 +15,6 @@ import {
   table,
 } from "../ui/index.js";
 import { hostColumns, hostKey } from "./hosts/columns.js";
-import { filterChips } from "./shared/filters.js";
 
 /** @type {import("../core/router.js").View} */
 export default {
@@ -48,6 +48,7 @@ export default {
         key: hostKey,
         found,
         search: "Search hosts",
+        byTenant: true,
         toolbar: filterChips({ app: "App", cluster: "Cluster" }),
         empty,
       })}`,

@@ -1,5 +1,5 @@
 // Maps URLs to views, which are imported when they are first opened. The first match wins.
-import { hasAllApps } from "../core/session.js";
+import { hasAllApps, seesSeveralTenants } from "../core/session.js";
 
 /**
  * @typedef {object} RouteEntry
@@ -44,10 +44,13 @@ const ROUTES = [
   { pattern: "certificates", module: () => import("./certificates.js") },
   { pattern: "keys", module: () => import("./keys.js") },
   { pattern: "usage", module: () => import("./usage.js") },
-  { pattern: "usage/quotas", module: () => import("./usage/quotas.js") },
   { pattern: "rollouts/:id?", module: () => import("./rollouts.js") },
   { pattern: "changes/:id?", module: () => import("./changes.js") },
-  { pattern: "tenants", module: () => import("./tenants.js") },
+  {
+    pattern: "tenants",
+    module: () => (seesSeveralTenants() ? import("./tenants.js") : import("./tenant.js")),
+  },
+  { pattern: "tenants/:tenant", module: () => import("./tenant.js") },
   { pattern: "tokens", module: () => import("./tokens.js") },
   { pattern: "search", module: () => import("./search.js") },
 ];

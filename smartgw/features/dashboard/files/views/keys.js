@@ -2,7 +2,6 @@
 import { get, getOrNull, path } from "../core/api.js";
 import { count, now } from "../core/format.js";
 import { href } from "../core/router.js";
-import { isOperator, session } from "../core/session.js";
 import {
   badge,
   button,
@@ -16,7 +15,7 @@ import {
   time,
 } from "../ui/index.js";
 import { createKey, keyName, requireKey, revokeKey, rotateKey } from "./keys/dialogs.js";
-import { DEFAULT_TENANT, optional } from "./shared/common.js";
+import { DEFAULT_TENANT, optional, tenantColumn } from "./shared/common.js";
 
 const MAX_APPS_SHOWN = 3;
 
@@ -118,14 +117,11 @@ function lastUseCell({ last_used }) {
 
 /** @returns {import("../ui/table.js").Column[]} */
 function columns() {
-  const seesSeveralTenants = isOperator() || session.tenants?.length !== 1;
   return [
     { title: "Key", cell: nameCell },
     { title: "Status", cell: status },
     { title: "Apps", cell: appsCell },
-    ...(seesSeveralTenants
-      ? [{ title: "Tenant", cell: (/** @type {any} */ key) => key.tenant }]
-      : []),
+    ...tenantColumn(),
     { title: "Restrictions", cell: accessCell },
     { title: "Expires", cell: expiryCell },
     { title: "Last used", cell: lastUseCell },
@@ -165,7 +161,7 @@ export default {
     const { match, cursor, limit } = listQuery(route);
     const app = appId ? await getOrNull(path`apps/${appId}`) : null;
     // Another tenant's key may have a pattern that matches this app, but it does not work here.
-    const tenant = appId && (app?.tenant ?? DEFAULT_TENANT);
+    const tenant = appId ? (app?.tenant ?? DEFAULT_TENANT) : route.query.tenant;
     const [list, report] = await Promise.all([
       get("keys", { app: appId, tenant, match, cursor, limit, count: true }),
       optional(get("budgets", { app: appId, tenant })),
@@ -190,6 +186,7 @@ export default {
       found: list.found,
       nextCursor: list.next_cursor,
       search: "Search by name, ID or app",
+      byTenant: true,
       empty: emptyState({
         icon: "key",
         title: "No API keys yet",

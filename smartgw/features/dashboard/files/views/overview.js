@@ -14,17 +14,16 @@ import {
   rangePicker,
   stats,
   table,
-  time,
 } from "../ui/index.js";
 import { COMPACT_APP_COLUMNS } from "./apps/columns.js";
 import { hostsStat } from "./hosts/columns.js";
 import { installationMap } from "./overview/map.js";
 import { addAppButton, optional, viewAll } from "./shared/common.js";
-import { itemCard } from "./shared/item-card.js";
+import { changesCard } from "./shared/item-card.js";
 import { loadProblems, problemSummary, resolvedList } from "./shared/problems.js";
-import { describeChange, loadTraffic, trafficCharts, trafficStats } from "./shared/traffic.js";
+import { loadTraffic, trafficCharts, trafficStats } from "./shared/traffic.js";
 
-/** @import { App, Change, Summary } from "./shared/types.js" */
+/** @import { App, Summary } from "./shared/types.js" */
 
 const BUSIEST_APPS = 6;
 const MAP_HOSTS = 50;
@@ -75,21 +74,6 @@ function busiestApps(apps) {
   );
 }
 
-/** @param {Change[]} changes */
-function recentChanges(changes) {
-  const items = changes.map((change) => ({
-    name: html`<a href=${href("changes", change.request_id)}>${describeChange(change)}</a>`,
-    note: `by ${change.author}`,
-    value: html`<span class="text-muted">${time(change.time)}</span>`,
-  }));
-  return itemCard({
-    title: "Recent changes",
-    target: href("changes"),
-    items,
-    empty: "No changes yet.",
-  });
-}
-
 /** @type {import("../core/router.js").View} */
 export default {
   title: "Overview",
@@ -131,7 +115,7 @@ export default {
       html`${health} ${summary.apps ? nothing : welcome()}
       ${stats([trafficStats(summary.stats), hostsStat(summary)])} ${trafficCharts(traffic)}
       ${installationMap(summary, hosts)}
-      <div class="two-columns">${busiestApps(apps)}${recentChanges(traffic.changes)}</div>`,
+      <div class="two-columns">${busiestApps(apps)}${changesCard(traffic.changes)}</div>`,
     );
   },
 };

@@ -5,6 +5,7 @@ import {
   button,
   coverageNote,
   emptyState,
+  filterChips,
   html,
   nothing,
   notice,
@@ -12,7 +13,6 @@ import {
   paginate,
   segmented,
 } from "../ui/index.js";
-import { filterChips } from "./shared/filters.js";
 import { LIVE_COLUMNS, requestTable } from "./shared/request-table.js";
 
 /** @import { RecentRequest } from "./shared/types.js" */
@@ -59,6 +59,9 @@ export default {
       app: params.app ?? query.app,
       id: query.id,
       match: query.match,
+      tenant: query.tenant,
+      since: query.since,
+      until: query.until,
       ...selectedKind(query).filter,
       limit: MAX_REQUESTS,
     });
@@ -85,7 +88,8 @@ export default {
       ${requestTable({
         ...paginate(rows, { ...route, query: { offset: route.query.offset } }),
         search: "Search by path, reason or request ID",
-        toolbar: html`${filterChips({ app: "App", id: "Request ID" })}${kindPicker}`,
+        byTenant: true,
+        toolbar: html`${filterChips({ app: "App", id: "Request ID", since: "From", until: "Until" })}${kindPicker}`,
         label: "Requests",
         columns: LIVE_COLUMNS,
         empty: emptyState({

@@ -75,7 +75,8 @@ const ACTIONS = {
 export default {
   title: ({ params }) => (params.id ? `Rollout ${params.id}` : "Rollouts"),
   interval: 2000,
-  load: ({ params }) => (params.id ? loadRollout(params) : get("rollouts")),
+  load: ({ params, query: { tenant } }) =>
+    params.id ? loadRollout(params) : get("rollouts", { tenant }),
   render: (data, route) =>
     route.params.id ? rolloutPage(data, route) : listPage(data.rollouts, route),
 };
@@ -109,7 +110,8 @@ function rolloutBadge({ state, has_failed }) {
  * @param {import("../core/router.js").Route} route
  */
 function listPage(rollouts, route) {
-  const text = (/** @type {any} */ row) => [row.id, row.author, row.note, ...row.records].join(" ");
+  const text = (/** @type {any} */ row) =>
+    [row.id, row.author, row.note, ...row.tenants, ...row.records].join(" ");
   const empty = emptyState({
     icon: "rocket-takeoff",
     title: "No rollouts yet",
@@ -123,6 +125,7 @@ function listPage(rollouts, route) {
       ...paginate(rollouts, route, { text }),
       key: (row) => row.id,
       search: "Search rollouts",
+      byTenant: true,
       empty,
       columns: [
         {

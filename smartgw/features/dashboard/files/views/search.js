@@ -4,7 +4,7 @@ import { emptyState, html, page } from "../ui/index.js";
 import { omissions, requestNote, resultsOf, resultsTable, search } from "./shared/search.js";
 
 const HINT =
-  "Search for an app, a host, a domain, a key, a tenant, a label, a URL, or the request ID from an error page.";
+  "Search for a tenant, an app, a host, a domain, a key, a label, a URL, or the request ID from an error page.";
 
 /** @param {string} text */
 function explainResults(text) {

@@ -23,7 +23,7 @@ import {
   warningNotices,
 } from "../ui/index.js";
 import { options, splitList } from "./keys/dialogs.js";
-import { unsorted } from "./shared/common.js";
+import { tenantLink, unsorted } from "./shared/common.js";
 
 const DAY_SECONDS = 86_400;
 // The browser sorts the tokens, because the API lists them only in one order.
@@ -120,7 +120,8 @@ async function revokeToken(name) {
 /** @param {any} token */
 function scopeOf({ tenant, apps }) {
   if (apps) return `Apps: ${apps.join(", ")}`;
-  return tenant ? `Tenant: ${[tenant].flat().join(", ")}` : "All tenants";
+  if (!tenant) return "All tenants";
+  return [tenant].flat().map((name, index) => [index ? ", " : "Tenant: ", tenantLink(name)]);
 }
 
 /** @param {string | null} moment */
@@ -177,10 +178,10 @@ export default {
 
   async load(route) {
     if (!isOperator() || !can("admin")) return {};
-    const { match, cursor, limit } = listQuery(route);
-    const listing = await get("tokens", { match, cursor, limit, count: true });
+    const { match, cursor, limit, tenant } = listQuery(route);
+    const listing = await get("tokens", { match, tenant, cursor, limit, count: true });
     if (cursor || !listing.next_cursor || listing.found > MAX_SORTED) return listing;
-    return get("tokens", { match, limit: MAX_SORTED, count: true });
+    return get("tokens", { match, tenant, limit: MAX_SORTED, count: true });
   },
 
   render({ tokens, found, next_cursor }, route) {
@@ -208,6 +209,7 @@ export default {
         ...rows,
         key: (token) => token.id,
         search: "Search tokens",
+        byTenant: true,
         empty: emptyState({ icon: "lock", title: "No API tokens yet" }),
       }),
     );

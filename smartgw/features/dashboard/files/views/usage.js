@@ -2,17 +2,15 @@
 import { get, getOrNull, path } from "../core/api.js";
 import { count, percent } from "../core/format.js";
 import { href, setQuery } from "../core/router.js";
-import { isOperator, session } from "../core/session.js";
+import { seesSeveralTenants } from "../core/session.js";
 import {
   button,
   card,
   cli,
   command,
   emptyState,
-  field,
   html,
   loadStyles,
-  namesOf,
   nothing,
   notice,
   page,
@@ -21,11 +19,11 @@ import {
   stat,
   stats,
   table,
+  tenantFilter,
 } from "../ui/index.js";
 import { dailyChart } from "./usage/daily-chart.js";
 import { downloadCsv, searchedText } from "./usage/export.js";
 import { daysOf, periodOf, periodPicker } from "./usage/period.js";
-import { sectionSwitch } from "./usage/sections.js";
 
 loadStyles(new URL("./usage/usage.css", import.meta.url));
 
@@ -103,14 +101,9 @@ function chosen(requested, choices) {
 }
 
 /** @param {Route} route */
-function canChooseTenant({ params }) {
-  return !params.app && (isOperator() || (session.tenants?.length ?? 0) > 1);
-}
-
-/** @param {Route} route */
 function dimensionsFor(route) {
   return Object.keys(DIMENSIONS).filter((name) => {
-    if (name === "tenant") return canChooseTenant(route) && !route.query.tenant;
+    if (name === "tenant") return seesSeveralTenants() && !route.params.app && !route.query.tenant;
     return name !== "app" || !route.params.app;
   });
 }
@@ -141,7 +134,7 @@ function costHint(total) {
 }
 
 /** @param {any} total */
-function totals(total) {
+export function totals(total) {
   const cached = total.cached ? `${percent(total.cached / total.input)} cached` : "None cached";
   const failed = total.failures ? `${count(total.failures)} of them failed, ` : "";
   const callsHint = `${failed}${count(total.refusals)} refused`;
@@ -272,23 +265,6 @@ function noUsage({ period, filters }, route) {
 }
 
 /**
- * The name is not checked, because a deleted tenant still has usage.
- * @param {Route} route
- */
-function tenantPicker({ query }) {
-  /** @param {Event} event */
-  const choose = (event) => {
-    const tenant = /** @type {HTMLInputElement} */ (event.target).value.trim();
-    setQuery({ tenant, match: "", offset: "" });
-  };
-  const { suggest } = namesOf("tenant");
-  const value = query.tenant;
-  return html`<div class="usage-picker" @change=${choose}>
-    ${field({ name: "tenant", label: "Tenant", placeholder: "All tenants", value, suggest })}
-  </div>`;
-}
-
-/**
  * @param {Report} report
  * @param {Route} route
  */
@@ -315,7 +291,7 @@ function render(report, route) {
   const hasUsage = report.daily.usage.length > 0;
   const exportTable = () => downloadCsv(report.filters, report.by, route.query.match ?? "");
   const actions = html`
-    ${canChooseTenant(route) ? tenantPicker(route) : nothing}
+    ${tenantFilter({ allowsDeleted: true })}
     ${periodPicker(report.period)}
     ${button({ label: "Export CSV", disabled: !hasUsage, onClick: exportTable })}
   `;
@@ -325,10 +301,7 @@ function render(report, route) {
       subtitle: "Requests, data, tokens and cost in all clusters. Days are in UTC.",
       actions,
     },
-    html`
-      ${route.params.app ? nothing : sectionSwitch("usage")}
-      ${hasUsage ? details(report, route) : noUsage(report, route)}
-    `,
+    hasUsage ? details(report, route) : noUsage(report, route),
   );
 }
 

@@ -26,7 +26,7 @@ export function routesCard(appId, routes) {
  */
 export function domainsCard(appId, domains) {
   const items = domains?.map((claim) => ({
-    name: html`<a href=${domainHref(claim)}>${claim.domain}</a>`,
+    name: html`<a href=${domainHref(claim)}>${claim.unicode_name ?? claim.domain}</a>`,
     value: domainStatus(claim),
   }));
   return itemCard({

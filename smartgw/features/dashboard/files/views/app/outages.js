@@ -1,8 +1,9 @@
-// An app's outages on a timeline and in a table.
+// The outages of an app or a tenant, on a timeline that zooms to one of them and in a table.
 import { get } from "../../core/api.js";
 import { count, dateTime, duration, now } from "../../core/format.js";
-import { setQuery } from "../../core/router.js";
+import { href, readLocation, route, setQuery } from "../../core/router.js";
 import {
+  button,
   card,
   coverageNote,
   details,
@@ -14,13 +15,16 @@ import {
   svg,
   table,
 } from "../../ui/index.js";
-import { optional } from "../shared/common.js";
+import { statusTone } from "../../ui/status.js";
+import { optional, viewAll } from "../shared/common.js";
+import { requestTable } from "../shared/request-table.js";
 
 /** @import { Route } from "../../core/router.js" */
 
 /**
  * @typedef {object} Outage
  * @property {string} scope
+ * @property {string | null} app_id
  * @property {string | null} hostname
  * @property {string} start
  * @property {string | null} end
@@ -28,6 +32,7 @@ import { optional } from "../shared/common.js";
  * @property {string} state
  * @property {string} message
  * @property {number | null} failed_requests
+ * @property {number | null} abandoned_requests
  * @property {string[]} gateways
  */
 
@@ -40,7 +45,8 @@ import { optional } from "../shared/common.js";
  * @property {number} abandoned_requests
  */
 
-/** @typedef {{since: number, until: number, range: string, day: string}} Period In milliseconds. */
+/** @typedef {{since: number, until: number}} Span In milliseconds. */
+/** @typedef {Span & {range: string, day: string}} Period */
 
 loadStyles(new URL("./outages.css", import.meta.url));
 
@@ -48,10 +54,14 @@ const DAY_MS = 86_400_000;
 /** @type {Record<string, number>} */
 const RANGE_DAYS = { "1h": 1 / 24, "24h": 1, "7d": 7, "30d": 30, "90d": 90 };
 const DEFAULT_RANGE = "7d";
-const LANES = { app: "App", hostname: "Hostnames", gateway: "Gateways" };
+const LANES = { app: "Apps", hostname: "Hostnames", gateway: "Gateways" };
 const MAX_DRAWN = 400;
 const MAX_LISTED = 10;
+const MAX_REQUESTS = 5;
 const MAX_AGE_MS = 10_000;
+const FRESH_MS = 3_600_000;
+const MIN_MARGIN_MS = 10_000;
+const REQUEST_MARGIN_MS = 2000;
 /** A shorter outage is drawn this wide, in percent, or it would be invisible. */
 const MIN_WIDTH = 0.5;
 
@@ -70,18 +80,81 @@ function periodOf({ outages, day = "" }) {
 }
 
 /**
+ * Returns the outage that the URL selects. Without any choice, that is the newest one if it is fresh.
+ * @param {Outage[]} outages
+ * @param {Route["query"]} query
+ */
+function selectedOutage(outages, { outage, outages: range, day }) {
+  if (outage) {
+    const exact = outages.find((item) => keyOf(item) === outage);
+    // Later reports from other gateways can move an outage's start.
+    const [, start, subject] = /^(\S*) (.*)/.exec(outage) ?? [];
+    return (
+      exact ??
+      outages.find(
+        (item) =>
+          affected(item) === subject && item.start <= start && endOf(item) >= Date.parse(start),
+      )
+    );
+  }
+  return range || day ? undefined : outages.find((item) => now() - endOf(item) < FRESH_MS);
+}
+
+/** @param {Outage} outage */
+function keyOf(outage) {
+  return `${outage.start} ${affected(outage)}`;
+}
+
+/** @param {Outage} outage */
+function endOf({ end }) {
+  return end ? Date.parse(end) : now();
+}
+
+/**
+ * Returns the filter for an outage's requests, which may have begun a little before it was noticed.
+ * @param {Outage} outage
+ */
+function requestFilter(outage) {
+  const since = new Date(Date.parse(outage.start) - REQUEST_MARGIN_MS).toISOString();
+  return { app: outage.app_id, since, until: outage.end };
+}
+
+/**
  * Loads the outages less often than the traffic, to stay within the API's rate limit.
  * @param {Route} route
+ * @param {{app: string} | {tenant: string}} filter
  */
-export async function loadOutages({ params, query }) {
+export async function loadOutages({ query }, filter) {
   const period = periodOf(query);
-  const key = JSON.stringify([params.app, period.range, period.day]);
+  const key = JSON.stringify([filter, period.range, period.day, query.outage, query.outages]);
   if (cached?.key === key && Date.now() - cached.loadedAt < MAX_AGE_MS) return cached.data;
   const since = new Date(period.since).toISOString();
   const until = period.day && new Date(period.until).toISOString();
-  const list = await optional(get("outages", { app: params.app, since, until, limit: MAX_DRAWN }));
-  cached = { key, loadedAt: Date.now(), data: list && { ...list, period } };
+  const list = await optional(get("outages", { ...filter, since, until, limit: MAX_DRAWN }));
+  const selected = selectedOutage(list?.outages ?? [], query);
+  const failures = selected?.scope === "app" ? await loadFailures(selected) : null;
+  cached = { key, loadedAt: Date.now(), data: list && { ...list, period, selected, failures } };
   return cached.data;
+}
+
+/** @param {Outage} outage */
+async function loadFailures(outage) {
+  // Refusals and slow requests would crowd out the errors, but an abandoned request has no status.
+  const isHanging = 2 * (outage.abandoned_requests ?? 0) > (outage.failed_requests ?? 0);
+  const query = { ...requestFilter(outage), failed: true, status: isHanging ? "" : "5xx" };
+  const list = await optional(get("requests", { ...query, limit: MAX_REQUESTS }));
+  return { requests: list?.requests ?? [], kind: isHanging ? "failed" : "5xx" };
+}
+
+/**
+ * Returns the times around an outage.
+ * @param {Outage} outage
+ * @returns {Span}
+ */
+function zoomedTo(outage) {
+  const start = Date.parse(outage.start);
+  const margin = Math.max(MIN_MARGIN_MS, (endOf(outage) - start) / 2);
+  return { since: start - margin, until: Math.min(now(), endOf(outage) + margin) };
 }
 
 /**
@@ -96,7 +169,7 @@ function exactDuration(seconds) {
 
 /**
  * Returns a time's position on the timeline, in percent.
- * @param {Period} period
+ * @param {Span} span
  * @param {number} time
  */
 function position({ since, until }, time) {
@@ -105,36 +178,44 @@ function position({ since, until }, time) {
 
 /**
  * @param {Outage} outage
- * @param {Period} period
+ * @param {Span} span
  */
-function bar(outage, period) {
-  const left = Math.min(position(period, Date.parse(outage.start)), 100 - MIN_WIDTH);
-  const right = position(period, outage.end ? Date.parse(outage.end) : now());
+function bar(outage, span) {
+  const left = Math.min(position(span, Date.parse(outage.start)), 100 - MIN_WIDTH);
+  const width = Math.max(MIN_WIDTH, position(span, endOf(outage)) - left);
   const label = `${dateTime(outage.start)}, ${exactDuration(outage.duration_seconds)}: ${outage.message}`;
-  return svg`<rect class="outage outage-${outage.state}" x="${left}%" height="100%"
-    width="${Math.max(MIN_WIDTH, right - left)}%"><title>${label}</title></rect>`;
+  return svg`<rect class="outage tone-${statusTone(outage)}" x="${left}%" width="${width}%" height="100%"
+    @click=${() => setQuery({ outage: keyOf(outage) })}><title>${label}</title></rect>`;
 }
 
-/** @param {{outages: Outage[], period: Period, recorded_since: string | null}} history */
-function timeline({ outages, period, recorded_since }) {
+/**
+ * @param {{outages: Outage[], recorded_since: string | null}} history
+ * @param {Span} period
+ */
+function timeline({ outages, recorded_since }, period) {
+  const visible = outages.filter(
+    (item) => Date.parse(item.start) <= period.until && endOf(item) >= period.since,
+  );
+  const isCritical = (/** @type {Outage} */ outage) => Number(statusTone(outage) === "critical");
   const knownFrom = position(period, recorded_since ? Date.parse(recorded_since) : now());
   const knownTo = position(period, now());
   const lanes = Object.entries(LANES).map(([scope, label]) => {
     // The worst are drawn last, so that nothing covers them.
-    const own = outages
+    const own = visible
       .filter((outage) => outage.scope === scope)
-      .sort((a, b) => Number(a.state === "down") - Number(b.state === "down"));
+      .sort((a, b) => isCritical(a) - isCritical(b));
     return html`<span>${label}</span>
       <svg class="lane lane-${scope}" role="img" aria-label="${label}: ${count(own.length)} in this period">
         <rect class="recorded" x="${knownFrom}%" width="${Math.max(0, knownTo - knownFrom)}%" height="100%"></rect>
         ${own.map((outage) => bar(outage, period))}
       </svg>`;
   });
-  const isOneDay = period.until - period.since < 2 * DAY_MS;
+  const length = period.until - period.since;
+  const isOneDay = length < 2 * DAY_MS;
   const ticks = [0, 0.25, 0.5, 0.75, 1].map((share) => {
     const time = new Date(Math.ceil(period.since + share * (period.until + 1 - period.since)));
     const text = isOneDay
-      ? time.toISOString().slice(11, 16)
+      ? time.toISOString().slice(11, length < 600_000 ? 19 : 16)
       : time.toLocaleDateString("en", { month: "short", day: "numeric", timeZone: "UTC" });
     return html`<span>${text}</span>`;
   });
@@ -142,13 +223,43 @@ function timeline({ outages, period, recorded_since }) {
 }
 
 /** @param {Outage} outage */
-function affected({ scope, hostname, gateways }) {
-  return scope === "gateway" ? `Gateway ${gateways.join(", ")}` : (hostname ?? "App");
+function affected({ scope, app_id, hostname, gateways }) {
+  return scope === "gateway" ? `Gateway ${gateways.join(", ")}` : (hostname ?? app_id);
+}
+
+/** @param {Outage} outage */
+function startCell(outage) {
+  /** @param {Event} event Following the link would scroll to the top of the page. */
+  const onClick = (event) => {
+    event.preventDefault();
+    setQuery({ outage: keyOf(outage) });
+  };
+  const target = href(...readLocation().segments, { ...route.query, outage: keyOf(outage) });
+  return html`<a class="text-nowrap" href=${target} @click=${onClick}>${dateTime(outage.start)}</a>`;
+}
+
+/**
+ * @param {Outage} outage
+ * @param {{requests: any[], kind: string} | null} failures
+ */
+function outageDetails(outage, failures) {
+  const heading = html`<h3>${affected(outage)}, from ${dateTime(outage.start)}, for ${exactDuration(outage.duration_seconds)}</h3>`;
+  if (!failures?.requests.length) {
+    let text = "Its requests did not reach the gateways, so none was recorded.";
+    if (failures)
+      text = outage.failed_requests
+        ? "The gateways no longer keep its requests. The access log has them."
+        : "No request failed.";
+    return html`${heading}<p class="text-muted">${text}</p>`;
+  }
+  const target = href("requests", { ...requestFilter(outage), kind: failures.kind });
+  return html`<div class="page-heading">${heading}${viewAll("requests of this outage", target)}</div>
+    ${requestTable({ label: "Requests of this outage", rows: failures.requests })}`;
 }
 
 /** @type {import("../../ui/table.js").Column[]} */
 const COLUMNS = [
-  { title: "Start", cell: (row) => html`<span class="text-nowrap">${dateTime(row.start)}</span>` },
+  { title: "Start", cell: startCell },
   {
     title: "Duration",
     cell: (row) =>
@@ -177,7 +288,8 @@ function figures(summary) {
 /** @param {Period} period */
 function periodPicker({ range, day }) {
   /** @param {Event} event */
-  const onDay = (event) => setQuery({ day: /** @type {HTMLInputElement} */ (event.target).value });
+  const onDay = (event) =>
+    setQuery({ outage: "", day: /** @type {HTMLInputElement} */ (event.target).value });
   return html`<label class="visually-hidden" for="outage-day">Day</label>
     <input id="outage-day" class="form-control form-control-sm outage-day" type="date"
       .value=${day} @change=${onDay}>
@@ -185,14 +297,14 @@ function periodPicker({ range, day }) {
       label: "Period of outages",
       options: Object.keys(RANGE_DAYS).map((value) => ({ value, label: value })),
       value: range,
-      onChange: (outages) => setQuery({ outages, day: "" }),
+      onChange: (outages) => setQuery({ outages, day: "", outage: "" }),
     })}`;
 }
 
 /** @param {any} history The result of `loadOutages`. */
 export function outagesCard(history) {
   if (!history) return nothing;
-  const { outages, summary, period, recorded_since, truncated, coverage } = history;
+  const { outages, summary, period, selected, recorded_since, truncated, coverage } = history;
   const rows = period.day ? outages : outages.slice(0, MAX_LISTED);
   const notes = [
     outages.length === 0 && !truncated && "No outages in this period.",
@@ -204,9 +316,14 @@ export function outagesCard(history) {
     rows.length < outages.length &&
       `The table has the newest ${MAX_LISTED}. Choose a day for more.`,
   ];
+  const onClick = () => setQuery({ outage: "", outages: period.range });
+  const zoomOut = selected ? button({ label: "Zoom out", small: true, onClick }) : nothing;
+  const subtitle = notes.filter(Boolean).join(" ");
   return card(
-    { title: "Outages", subtitle: notes.filter(Boolean).join(" "), actions: periodPicker(period) },
-    html`${coverageNote(coverage)} ${figures(summary)} ${timeline(history)}
-    ${rows.length ? table({ label: "Outages", columns: COLUMNS, rows }) : nothing}`,
+    { title: "Outages", subtitle, actions: [zoomOut, periodPicker(period)] },
+    html`${coverageNote(coverage)} ${figures(summary)}
+    ${timeline(history, selected ? zoomedTo(selected) : period)}
+    ${rows.length ? table({ label: "Outages", columns: COLUMNS, rows }) : nothing}
+    ${selected ? outageDetails(selected, history.failures) : nothing}`,
   );
 }

@@ -19,6 +19,7 @@ import {
   warningNotices,
 } from "../../ui/index.js";
 import { labelList } from "../shared/common.js";
+import { labelsButton } from "../shared/labels.js";
 import { settingText } from "../shared/settings-form.js";
 import { unregisteredApp } from "../shared/unregistered.js";
 import { APP_SETTINGS, editApp } from "./general.js";
@@ -64,12 +65,25 @@ async function ownerCandidates() {
 }
 
 /** @param {any} app */
+function labelAppButton({ app_id: name, labels, etag }) {
+  // A merge patch keeps the labels that it does not name.
+  const removed = Object.fromEntries(Object.keys(labels).map((key) => [key, null]));
+  return labelsButton({
+    name,
+    labels,
+    words: (pairs) => ["apps", "set", name, "--labels", ...pairs],
+    save: (kept) =>
+      send("PATCH", path`apps/${name}`, { body: { labels: { ...removed, ...kept } }, etag }),
+  });
+}
+
+/** @param {any} app */
 function generalCard(app) {
   const state =
     app.state === "active"
       ? badge("ok", "Active")
       : badge("warning", app.state === "retired" ? "Retired" : "Suspended");
-  const actions = button({
+  const edit = button({
     label: "Edit settings",
     icon: "pencil",
     right: "write",
@@ -79,7 +93,7 @@ function generalCard(app) {
   const isOpen = app.callers.includes("anyone");
   const settings = APP_SETTINGS.filter(({ name }) => name !== "callers" || !isOpen);
   return card(
-    { title: "General", actions },
+    { title: "General", actions: [labelAppButton(app), edit] },
     details([
       ["State", state],
       ["Access", html`${accessBadge(app.access)} ${app.access.message}`],

@@ -1,11 +1,10 @@
 // The columns of app tables.
-import { isOperator } from "../../core/session.js";
 import { accessBadge, html, statusBadge } from "../../ui/index.js";
 import {
   appLink,
   healthyOfTotal,
   TRAFFIC_COLUMNS,
-  tenantLink,
+  tenantColumn,
   unsorted,
 } from "../shared/common.js";
 
@@ -26,13 +25,11 @@ function statusCell({ status }) {
 
 /** @returns {Column[]} */
 export function appColumns() {
-  /** @type {Column} */
-  const tenant = { title: "Tenant", cell: (app) => (app.tenant ? tenantLink(app.tenant) : "–") };
   return [
     { title: "App", sort: "app_id", cell: nameCell },
     { title: "Status", cell: statusCell },
     { title: "Access", cell: ({ access }) => (access ? accessBadge(access) : "–") },
-    ...(isOperator() ? [tenant] : []),
+    ...tenantColumn(),
     { title: "Owner cluster", cell: (app) => app.owner ?? "–" },
     {
       title: "Healthy hosts",

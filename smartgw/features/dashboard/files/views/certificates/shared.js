@@ -226,7 +226,11 @@ export function certificateColumns({ withApp }) {
     ...(withApp ? [{ title: "App", cell: appCell }] : []),
     { title: "Status", cell: certificateStatus },
     { title: "Source", cell: ({ source }) => SOURCES[source] },
-    { title: "Expires", cell: ({ not_after }) => time(not_after) },
+    {
+      title: "Expires",
+      sort: withApp ? "not_after" : undefined,
+      cell: ({ not_after }) => time(not_after),
+    },
     { title: "Next order", cell: ({ next_order_at }) => time(next_order_at) },
     { title: "Actions", actions: true, cell: certificateAction },
   ];

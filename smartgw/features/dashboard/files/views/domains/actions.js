@@ -12,6 +12,8 @@ import {
   statusBadge,
   warningNotices,
 } from "../../ui/index.js";
+import { options } from "../keys/dialogs.js";
+import { labelsButton } from "../shared/labels.js";
 
 /** @param {any} claim */
 export function domainStatus({ status }) {
@@ -161,6 +163,30 @@ export function pauseDomainButton(claim) {
       onSubmit: () => send("PUT", domainPath(claim), { body: { mapped: !mapped } }),
     });
   return button({ label: verb, right: "write", onClick: openDialog });
+}
+
+/** @param {any} claim */
+export function labelDomainButton(claim) {
+  const { domain, app_id, etag } = claim;
+  return labelsButton({
+    name: domain,
+    labels: claim.labels,
+    words: (pairs) => [
+      "domains",
+      "create",
+      domain,
+      "--app",
+      app_id,
+      ...options("--label", pairs),
+      "--force",
+    ],
+    // Without `mapped`, a domain that is only reserved would be served.
+    save: (labels) =>
+      send("PUT", domainPath(claim), {
+        body: { labels, mapped: claim.mapped ? null : false },
+        etag,
+      }),
+  });
 }
 
 /** @param {any} claim */

@@ -1,7 +1,8 @@
 // Helpers shared by the views that show the state of the installation.
 import { ApiError } from "../../core/api.js";
 import { count, humanize, millis, percent, rate } from "../../core/format.js";
-import { href } from "../../core/router.js";
+import { href, route } from "../../core/router.js";
+import { seesSeveralTenants } from "../../core/session.js";
 import { button, html, loadStyles } from "../../ui/index.js";
 
 /** @import { Column } from "../../ui/table.js" */
@@ -32,13 +33,18 @@ export function appLink(appId) {
   return html`<a href=${href("apps", appId)}>${appId}</a>`;
 }
 
-/**
- * Links to the row of a tenant, which comes first among those that match its name.
- * @param {string} tenant
- */
+/** @param {string} tenant */
 export function tenantLink(tenant) {
-  if (tenant === DEFAULT_TENANT) return tenant;
-  return html`<a href=${href("tenants", { match: tenant })}>${tenant}</a>`;
+  return html`<a href=${href("tenants", tenant)}>${tenant}</a>`;
+}
+
+/**
+ * Returns the column that names each row's tenant, unless the page shows only one tenant.
+ * @returns {Column[]}
+ */
+export function tenantColumn() {
+  if (route.params.app || route.params.tenant || !seesSeveralTenants()) return [];
+  return [{ title: "Tenant", cell: ({ tenant }) => (tenant ? tenantLink(tenant) : "–") }];
 }
 
 /** @param {Record<string, string>} [labels] */

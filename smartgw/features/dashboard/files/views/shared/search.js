@@ -5,6 +5,7 @@ import { href } from "../../core/router.js";
 import { coverageNote, html, nothing, notice, statusBadge, table } from "../../ui/index.js";
 import { domainHref, domainStatus } from "../domains/actions.js";
 import { hostBadge } from "../hosts/columns.js";
+import { tenantColumn } from "./common.js";
 import { requestBadge } from "./request-table.js";
 
 const MAX_RESULTS_PER_KIND = 10;
@@ -25,13 +26,24 @@ const MAX_RESULTS_PER_KIND = 10;
 /** @type {Kind[]} */
 const KINDS = [
   {
+    label: "Tenant",
+    resource: "tenant-overview",
+    list: "tenants",
+    query: (match) => ({ match }),
+    result: ({ tenant, app_count, record }) => ({
+      name: tenant,
+      target: href("tenants", tenant),
+      detail: `${record?.suspended ? "Suspended" : "Active"}, with ${plural(app_count, "app")}`,
+    }),
+  },
+  {
     label: "Request",
     resource: "requests",
     list: "requests",
     query: (id) => ({ id }),
     result: (request) => ({
       name: request.request_id,
-      target: href("requests", { id: request.request_id }),
+      target: href("explain", { url: request.request_id }),
       detail: html`${requestBadge(request)} ${request.method} ${request.hostname}${request.path}`,
     }),
   },
@@ -52,7 +64,7 @@ const KINDS = [
     list: "domains",
     query: (match) => ({ match, count: true }),
     result: (claim) => ({
-      name: claim.domain,
+      name: claim.unicode_name ?? claim.domain,
       target: domainHref(claim),
       detail: domainStatus(claim),
     }),
@@ -77,17 +89,6 @@ const KINDS = [
       name: host.host_id,
       target: href("hosts", host.host_id, { cluster: host.cluster }),
       detail: html`${hostBadge(host)} in ${host.cluster}`,
-    }),
-  },
-  {
-    label: "Tenant",
-    resource: "tenant-overview",
-    list: "tenants",
-    query: (match) => ({ match }),
-    result: ({ tenant, app_count, record }) => ({
-      name: tenant,
-      target: href("tenants", { match: tenant }),
-      detail: `${record?.suspended ? "Suspended" : "Active"}, with ${plural(app_count, "app")}`,
     }),
   },
 ];
@@ -117,8 +118,24 @@ export function search(text) {
 export function resultsOf(answers) {
   return answers.flatMap(({ kind, response }) => {
     /** @type {any[]} */
-    const rows = response?.[kind.list] ?? [];
-    return rows.map((row) => ({ type: kind.label, ...kind.result(row) }));
+    const rows = kind.list === "requests" ? requestsIn(answers) : (response?.[kind.list] ?? []);
+    return rows.map((row) => ({ type: kind.label, tenant: row.tenant, ...kind.result(row) }));
+  });
+}
+
+/**
+ * Returns the newest record of each request, which has one for every retry. Only the gateway that
+ * the client called knows what the client got.
+ * @param {Answer[]} answers
+ * @returns {import("./types.js").RecentRequest[]}
+ */
+export function requestsIn(answers) {
+  /** @type {import("./types.js").RecentRequest[]} */
+  const records = answers.flatMap(({ response }) => response?.requests ?? []);
+  const ids = new Set(records.map((record) => record.request_id));
+  return [...ids].map((id) => {
+    const own = records.filter((record) => record.request_id === id);
+    return own.find((record) => !record.from_cluster) ?? own[0];
   });
 }
 
@@ -161,6 +178,7 @@ export function resultsTable(rows, empty) {
         cell: ({ name, target }) => html`<a class="text-break" href=${target}>${name}</a>`,
       },
       { title: "Type", cell: ({ type }) => type },
+      ...tenantColumn(),
       { title: "Details", cell: ({ detail }) => html`<span class="text-break">${detail}</span>` },
     ],
     rows,

@@ -70,7 +70,7 @@ export function periodPicker({ from, to, length }) {
   // A select that the user has changed ignores its options' attributes, so it is replaced.
   const month = keyed(length, field({ name: "month", label: "Month", options, value, onInput }));
   return html`
-    <div class="usage-picker">${month}</div>
+    <div class="filter">${month}</div>
     ${segmented({
       label: "Period",
       options: LENGTHS.map((days) => ({ value: days, label: `${days} days` })),

@@ -1,0 +1,74 @@
+"""The API that shows a tenant, and whoever supports it, which API tokens act for it."""
+
+import time
+from functools import partial
+
+from pydantic import Field
+
+from smartgw.control.api.models import DEFAULT_PAGE, Model, PageSize, Time
+from smartgw.control.api.operations import ApiRequest, Endpoints, OperationScope, Reply, endpoint
+from smartgw.control.api.resources import loaded_store
+from smartgw.control.api.responses import parameter, rfc3339
+from smartgw.control.context import Context
+from smartgw.features.credentials.tokens.records import ACTS_FOR, ApiToken, TokenRole
+from smartgw_hosts.protocol.ids import check_id
+
+
+class TenantTokensQuery(Model):
+    """Limits the list."""
+
+    limit: PageSize = DEFAULT_PAGE
+
+
+class TenantToken(Model):
+    """What an API token may do, and whether it still works."""
+
+    id: str = Field(examples=["4f1c9ab2d7e04f1c9ab2"])
+    name: str = Field(examples=["deploy"])
+    permissions: list[str] = Field(examples=[["read", "write"]])
+    apps: list[str] | None = Field(examples=[None], description="Null if not restricted.")
+    expires: Time | None
+    expired: bool
+    last_used: Time | None = Field(description="To within a few minutes. Null if no use is known.")
+
+
+class TenantTokens(Model):
+    """A tenant's API tokens, newest first."""
+
+    tokens: list[TenantToken]
+    found: int = Field(examples=[1], description="Their number, whatever `limit` is.")
+
+
+class TenantTokensApi(Endpoints, tag="tokens"):
+    """Unlike the list of all tokens, this needs only `read`, so it names no other party."""
+
+    def __init__(self, context: Context) -> None:
+        self._context = context
+
+    @endpoint("GET", "/api/v3/tenants/{tenant}/tokens", TenantTokens, scope=OperationScope.TENANTS)
+    async def read_tenant_tokens(self, call: ApiRequest, query: TenantTokensQuery) -> Reply:
+        """List a tenant's API tokens.
+
+        Returns the tokens that act only for this tenant, without their secrets or creators.
+        """
+        tenant = parameter(partial(check_id, "tenant"), call.path["tenant"], "tenant")
+        call.allow(tenant)
+        tokens = [
+            token
+            for token in loaded_store(self._context).state.find(ApiToken, ACTS_FOR, tenant)
+            if token.role is TokenRole.SERVICE and token.tenants == (tenant,)
+        ]
+        tokens.sort(key=lambda token: (-token.created, token.name))
+        rows = [
+            {
+                "id": token.id,
+                "name": token.name,
+                "permissions": list(token.permissions),
+                "apps": list(token.apps) or None,
+                "expires": None if token.expires is None else rfc3339(token.expires),
+                "expired": token.ends <= time.time(),
+            }
+            for token in tokens[: query.limit]
+        ]
+        await self._context.credential_use.update_rows(rows)
+        return Reply({"tokens": rows, "found": len(tokens)})
