@@ -155,6 +155,7 @@ class Status:
         since: When the state began, in Unix seconds.
         standbys: The clusters that serve the reads of an app that is read-only.
         lost_cluster: The unreachable cluster that is the cause, if there is one.
+        is_indirect: Whether the reason is about another app, to which a route leads.
         is_ready_to_switch: Whether every gateway would serve this custom domain's visitors.
     """
 
@@ -168,6 +169,7 @@ class Status:
     since: float
     standbys: tuple[str, ...] = ()
     lost_cluster: str = ""
+    is_indirect: bool = False
     is_ready_to_switch: bool = False
 
     @property
@@ -180,6 +182,10 @@ class Status:
         """Whether writes fail although they used to work, or should."""
         return self.state in (LiveState.DOWN, LiveState.READ_ONLY)
 
+    def words(self) -> dict[str, Any]:
+        """Return `label` and `chosen`. Nobody chose that an app fails for want of another."""
+        return status_words(self.state.value, None if self.is_indirect else self.reason)
+
     def step_for(self, reader: Reader) -> str | None:
         """Return the next step that a reader can take."""
         steps = {Reader.TENANT: self.tenant_step, Reader.OPERATOR: self.operator_step}
@@ -187,7 +193,7 @@ class Status:
 
     def view(self, reader: Reader) -> dict[str, Any]:
         """Return the JSON values of a `StatusView`."""
-        words = status_words(self.state.value, self.reason)
+        words = self.words()
         is_pending = self.state is LiveState.PENDING and self.reason != "probe_pending"
         if is_pending and self.is_ready_to_switch:
             words["label"] = "Ready to switch"

@@ -4,7 +4,7 @@ from collections import Counter
 from collections.abc import Iterable
 
 from smartgw.base.wording import pluralize
-from smartgw.control.live_status import Status, Transition, status_words
+from smartgw.control.live_status import Status, Transition
 
 type _Group = tuple[str, str]
 """A noun and an adjective, such as ("app", "suspended")."""
@@ -44,6 +44,6 @@ def _group(kind: str, status: Status | None) -> _Group | None:
     """A domain counts only for its own pause. What is retired or removed is no longer news."""
     if status is None:
         return None
-    group = kind, status_words(status.state.value, status.reason)["label"].lower()
+    group = kind, status.words()["label"].lower()
     is_counted = group in (("app", "suspended"), ("app", "sleeping"), ("domain", "paused"))
     return group if is_counted else None

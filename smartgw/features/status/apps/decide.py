@@ -477,7 +477,11 @@ def _target(app: App, target: Target, facts: Facts) -> Status:
     status = _inactive(other, facts) or _hosts(other, target, facts, is_deployed=is_deployed)
     if is_foreign:
         return SERVED if status.live else fault("deployment_down", app.app_id)
-    return SERVED if _is_sleeping(status) and other.app_id != app.app_id else status
+    if other.app_id == app.app_id:
+        return status
+    if _is_sleeping(status):
+        return SERVED
+    return replace(status, is_indirect=True) if status.reason else status
 
 
 def _hosts(app: App, target: Hosts, facts: Facts, *, is_deployed: bool) -> Status:

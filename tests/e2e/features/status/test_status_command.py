@@ -31,7 +31,7 @@ def test_apps_that_are_not_live_are_named(capsys: pytest.CaptureFixture[str]) ->
         assert call(gateway, "POST", "changes?wait=20", change).get("acked")
         call(gateway, "PUT", "apps/app-acme", {"tenant": "acme"})
         call(gateway, "PUT", "tenants/acme", {"suspended": True})
-        wait_until(lambda: "Nothing is wrong." in rows("status"))
+        wait_until(lambda: "2 apps are suspended. Nothing has failed." in rows("status"))
 
         api = {"name": "api", "match": [{"prefix": "/api"}], "to": "off"}
         change = {
@@ -43,7 +43,7 @@ def test_apps_that_are_not_live_are_named(capsys: pytest.CaptureFixture[str]) ->
         wait_until(lambda: named() == expected, description=lambda: str(named()))
         listed = " ".join(rows("apps"))
         assert "pending (no_hosts)" in listed
-        assert "down (tenant_suspended)" in listed
-        assert "Nothing is wrong." not in rows("status")
+        assert "suspended (tenant_suspended)" in listed
+        assert "2 apps are suspended." in rows("status")
     finally:
         cluster.stop()

@@ -49,7 +49,7 @@ def test_checked_urls_are_limited_on_every_write_path(platform: Platform) -> Non
         assert answer.outcome == (403, "not_entitled")
         error = answer.body["error"]
         assert (error["quota"], error["limit"], error["usage"]) == ("checked_urls", 100, 0)
-        assert "smartgw tenants set checks --quota checked_urls=N" in error["message"]
+        assert error["message"].endswith("or ask support for a higher limit.")
     single_team = {
         "apps": {"own": {}},
         "rules": {"own": rules_with_checked_urls(101)},

@@ -63,7 +63,7 @@ def test_a_suspended_tenant_is_not_served_and_cannot_write(
             ):
                 answer = platform.call(method, path, body, bearer)
                 assert answer.outcome == (403, "not_allowed"), (path, answer.body)
-                assert "smartgw tenants resume acme" in answer.body["error"]["message"]
+                assert "To have it resumed, contact support." in answer.body["error"]["message"]
         assert smartgw("tenants resume acme", acme_token) != 0
         platform.call_ok("GET", "apps/shop", token=acme_token)
         platform.call_ok(

@@ -822,7 +822,7 @@ async def test_an_overdue_renewal_is_reported(
     problems = gateway.problems(name)
     assert {problem: finding.severity for problem, finding in problems.items()} == expected
     for finding in problems.values():
-        assert "unauthorized); next attempt at" in finding.facts["why"]
+        assert "its challenge; next attempt at" in finding.facts["why"]
 
 
 # ---- concurrent orders ----

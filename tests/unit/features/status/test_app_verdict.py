@@ -199,6 +199,8 @@ def test_status(case: Case) -> None:
     status = serving_status(case.app, destinations(case.app, document), facts)
     assert f"{status.state} {status.reason or ''}".strip() == case.expected
     assert case.says in status.message
+    if case.backend.state is AppState.SUSPENDED:
+        assert not status.words()["chosen"]
     if case.app.tenant != case.backend.tenant:
         assert case.backend.app_id not in f"{status.message} {status.next_step}"
     blocked = replace(facts, has_quorum=False)

@@ -16,10 +16,14 @@ function nameCell({ app_id, url }) {
   return html`${appLink(app_id)}<span class="cell-note">${url?.replace(/^https?:\/\/|\/$/g, "")}</span>`;
 }
 
-/** @param {App} app */
-function statusCell({ status }) {
+/**
+ * @param {App} app
+ * @param {boolean} hasRoom Whether the table is wide enough for the status's message.
+ */
+function statusCell({ status }, hasRoom) {
   const standbys = status.reads_served_by.join(", ");
-  const note = standbys ? `Served from ${standbys}` : status.reason && status.message;
+  const cause = hasRoom && status.reason ? status.message : "";
+  const note = standbys ? `Served from ${standbys}` : cause;
   return html`${statusBadge(status)}<span class="cell-note">${note}</span>`;
 }
 
@@ -27,7 +31,7 @@ function statusCell({ status }) {
 export function appColumns() {
   return [
     { title: "App", sort: "app_id", cell: nameCell },
-    { title: "Status", cell: statusCell },
+    { title: "Status", cell: (app) => statusCell(app, true) },
     { title: "Access", cell: ({ access }) => (access ? accessBadge(access) : "–") },
     ...tenantColumn(),
     { title: "Owner cluster", cell: (app) => app.owner ?? "–" },
@@ -43,6 +47,6 @@ export function appColumns() {
 /** @type {Column[]} */
 export const COMPACT_APP_COLUMNS = [
   { title: "App", cell: (app) => appLink(app.app_id) },
-  { title: "Status", cell: statusCell },
+  { title: "Status", cell: (app) => statusCell(app, false) },
   ...unsorted(TRAFFIC_COLUMNS),
 ];
