@@ -11,7 +11,7 @@ from tests.support.gateways.features import CORE_FEATURES
 from tests.support.gateways.gateway import Cluster, Gateway
 
 OPTIONAL = [cls.__name__ for cls in FEATURES if cls.__name__ not in CORE_FEATURES]
-NEEDED_BY_OTHERS = ("CertificatesFeature", "ExpiryFeature", "ProbesFeature", "SleepFeature")
+NEEDED_BY_OTHERS = ("CertificatesFeature", "ExpiryFeature", "ProbesFeature")
 """The optional features that cannot be removed alone, because other optional ones receive them."""
 REMOVALS = {name: [name] for name in OPTIONAL if name not in NEEDED_BY_OTHERS} | {"all": OPTIONAL}
 REJECTED_COMMANDS = {"GatewaysFeature": "status", "TrafficFeature": "apps"}

@@ -5,9 +5,11 @@ Usage: `python -m tests.support.gateways.reduced_gateway CLASS[,CLASS...] serve 
 
 import runpy
 import sys
+from unittest.mock import Mock
 
 from smartgw import app
 from smartgw.control.context import Context
+from smartgw.control.event_source import EventSource
 from smartgw.control.feature import Feature
 from smartgw.features import kinds
 
@@ -23,6 +25,8 @@ KINDS_OF = {
 
 class AbsentFeature(Feature):
     """Takes the place of a feature, and does nothing."""
+
+    events = EventSource(name="absent", states=(), final_state="", observe=Mock())
 
     def __init__(self, context: Context, *_dependencies: object) -> None:
         super().__init__(context)

@@ -210,6 +210,7 @@ async def test_every_error_is_counted_as_the_manual_says(sender: str) -> None:
         gateway.proxy.answer_probe = lambda *_: b"{}"
     probes = 0
     switched_off = (Reason.APP_SUSPENDED, Reason.APP_RETIRED, Reason.DOMAIN_PAUSED)
+    asleep = (Reason.APP_SLEEPING, Reason.APP_STARTING)
     for reason, error in ERROR_SPECS.items():
         exchange = start(gateway)
         if sender == "a peer":
@@ -219,7 +220,7 @@ async def test_every_error_is_counted_as_the_manual_says(sender: str) -> None:
         probes += is_probe
         if sender == "a peer" or is_probe:
             expected = []
-        elif 400 <= error.status < 500 or reason in switched_off:
+        elif 400 <= error.status < 500 or reason in (*switched_off, *asleep):
             expected = [UsageSums(refusals=1)]
         else:
             page = 0 if error.status >= 500 else exchange.sent_bytes
