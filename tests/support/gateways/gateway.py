@@ -814,8 +814,11 @@ def _write(gateways: Sequence[Gateway], method: str, path: str, body: object = N
     written = gateways[0].revision() or 0
     wait_until(is_applied, description=f"every gateway to apply {method} {path}")
     for gateway in gateways:
-        if gateway.revision() is not None:
+        # The first gateway's response has waited for its workers. Settling takes up to a second.
+        if len(gateway.worker_pids()) > 1 and gateway.revision() is not None:
             gateway.wait_until_settled()
+        elif gateway is not gateways[0] and gateway.revision() is not None:
+            gateway.wait_for_routing_table()
 
 
 def _describe_host(gateway: Gateway, host: Host) -> str:
