@@ -28,7 +28,6 @@ from tests.support.processes.resources import (
     MIB,
     PeakMemory,
     metrics,
-    resident,
 )
 from tests.support.processes.servers import WAIT_TIMEOUT
 
@@ -254,7 +253,7 @@ def test_load_is_shed_when_resources_run_low(
         wait_until(lambda: _serves(gateway, other), description="an answer on a new connection")
     assert clients.answers["503"] == clients.retry_after
     assert background.served
-    assert resident(gateway) < idle.resident + headroom
+    assert gateway.rss() < idle.resident + headroom
     assert len(gateway.log()) - log < 2_000
 
 

@@ -225,5 +225,6 @@ async def test_a_guard_on_v1_leaves_other_pages_of_an_app_without_hosts(tmp_path
         # The other cluster may have a model server, behind a gateway that does not check.
         assert (await near.send("GET", "/models")).source == "ip_denied"
         near.list_clusters(near)
+        await near.plane.wait_applied()
         assert (await near.send("GET", "/models")).source == "no_upstream"
         assert (await near.send("GET", "/v1/models")).source == "ip_denied"
