@@ -62,6 +62,10 @@ _MAX_OPENS_PER_MINUTE: Final = 120
 """Maximum tunnels that a host may open to one process per minute. The rate is limited because each
 new tunnel updates every routing table.
 """
+_UNKNOWN_HOST_WAIT: Final = 2.0
+"""The longest `Retry-After` for a blocked address. A restore or a rollback can enroll its host at
+any moment, which exempts it from the block.
+"""
 _DISCONNECTED: Final = ("left", "lease_expired", "tunnels_lost")
 _LOCAL_NAMES: Final = frozenset(("localhost", "127.0.0.1", "::1"))
 
@@ -365,7 +369,7 @@ class TunnelAdmission:
         has_valid_token = not known and trust.has_valid_token(handshake, wall)
         if wait := self._anonymous_limit.wait(caller, now, known=known or has_valid_token):
             detail = "too many attempts from this address"
-            return RefusedTunnel(HandshakeReason.TOO_MANY, detail, wait)
+            return RefusedTunnel(HandshakeReason.TOO_MANY, detail, min(wait, _UNKNOWN_HOST_WAIT))
         try:
             admission = authorize_handshake(handshake, pending.nonce, trust, now, wall)
             if admission.token is not None:

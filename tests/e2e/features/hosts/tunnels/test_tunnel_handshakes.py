@@ -24,6 +24,16 @@ SKIPPED_TOKEN_CASES = {"good-token-edge", "token-late"}
 """Cases that are skipped because they need an enrollment token."""
 
 
+def enroll(gateway: Gateway, facts: dict[str, Any]) -> None:
+    for enrolled in facts["enrolments"]:
+        body = {"key": enrolled["key"], "apps": enrolled["apps"]}
+        if enrolled["expires"] is not None:
+            expires_at = time.time() + 100 * (enrolled["expires"] - facts["now"])
+            body["expires"] = datetime.fromtimestamp(expires_at, UTC).isoformat()
+        path = f"/api/v3/enrollments/{enrolled['cluster']}/{enrolled['host']}"
+        assert gateway.internal(path, "PUT", body)[0] == 201
+
+
 @pytest.fixture(scope="module")
 def gateway() -> Iterator[Gateway]:
     """A gateway with the same enrollments that the cases assume."""
@@ -32,13 +42,7 @@ def gateway() -> Iterator[Gateway]:
     try:
         limits = {"server_names": facts["names"], "max_handshake_failures": 0, "max_handshakes": 0}
         gateway = cluster.gateway({"tunnels": limits})
-        for enrolled in facts["enrolments"]:
-            body = {"key": enrolled["key"], "apps": enrolled["apps"]}
-            if enrolled["expires"] is not None:
-                expires_at = time.time() + 100 * (enrolled["expires"] - facts["now"])
-                body["expires"] = datetime.fromtimestamp(expires_at, UTC).isoformat()
-            path = f"/api/v3/enrollments/{enrolled['cluster']}/{enrolled['host']}"
-            assert gateway.internal(path, "PUT", body)[0] == 201
+        enroll(gateway, facts)
         yield gateway
     finally:
         cluster.stop()
@@ -88,8 +92,9 @@ def run_handshake(
         client.send(sign_with_nonce(request, case["seed"], nonce, recorded_nonce))
         response = client.head()
         if response.status != 101:
-            reason = json.loads(client.read_to_end())["error"]["reason"]
-            return {"status": response.status, "reason": reason}
+            error = json.loads(client.read_to_end())["error"]
+            wait = {"retry_after": error["retry_after"]} if response.status == 429 else {}
+            return {"status": response.status, "reason": error["reason"], **wait}
         (apps,) = [host["apps"] for host in gateway.hosts().values() if host["tunnels"]]
     wait_until(lambda: not any(host["tunnels"] for host in gateway.hosts().values()))
     return {"status": 101, "apps": apps}
@@ -106,3 +111,23 @@ def test_gateway_matches_the_expected_handshake_results(gateway: Gateway) -> Non
             if response != case["answer"]:
                 mismatches[case["id"]] = response, case["answer"]
     assert mismatches == {}
+
+
+def test_a_blocked_host_is_told_to_retry_soon_and_is_admitted_once_it_is_enrolled() -> None:
+    facts = json.loads((CASES / "gateway.json").read_text())
+    cases = map(json.loads, (CASES / "openings.jsonl").read_text().splitlines())
+    good = next(case for case in cases if case["answer"]["status"] == 101)
+    cluster = Cluster(facts["cluster"])
+    try:
+        limits = {"server_names": facts["names"], "max_handshake_failures": 1}
+        gateway = cluster.gateway({"tunnels": limits})
+        assert run_handshake(gateway, good, facts["nonce"])["status"] == 403
+        assert run_handshake(gateway, good, facts["nonce"]) == {
+            "status": 429,
+            "reason": "too_many",
+            "retry_after": 2,
+        }
+        enroll(gateway, facts)
+        wait_until(lambda: run_handshake(gateway, good, facts["nonce"]) == good["answer"])
+    finally:
+        cluster.stop()
