@@ -46,6 +46,7 @@ from smartgw_hosts.tasks import Tasks
 _WAIT_SECONDS: Final = 0.5
 _RETRY_SECONDS: Final = 2.0
 _LOG: Final = "former"
+DELETION_KEYS: Final = f"{_LOG}.*.*"
 _SEPARATOR: Final = "~"
 """Separates a former tenant's name from the day of its deletion. No tenant ID contains it."""
 
@@ -258,8 +259,16 @@ async def logged_deletions(
         listings = await asyncio.gather(*(bucket.keys(f"{_LOG}.{each}.*") for each in patterns))
     except (NatsUnavailable, JetStreamError) as error:
         raise StateUnavailable(str(error)) from None
-    keys = (key.split(".") for listing in listings for key in listing or ())
-    return [(name, int(milliseconds) / 1000) for _, name, milliseconds in keys]
+    keys = (key for listing in listings for key in listing or ())
+    return [*filter(None, map(deletion_at, keys))]
+
+
+def deletion_at(key: str) -> tuple[str, float] | None:
+    """Return the name and the Unix time in a key of the usage bucket, if it logs a deletion."""
+    match key.split("."):
+        case [prefix, name, milliseconds] if prefix == _LOG and milliseconds.isdecimal():
+            return name, int(milliseconds) / 1000
+    return None
 
 
 def _rounded(at: float) -> float:

@@ -14,7 +14,7 @@ from smartgw.features.tenants.former import DeletionLog
 from smartgw.features.usage.api import UsageApi
 from smartgw.features.usage.balances_api import BalancesApi, BudgetEvents
 from smartgw.features.usage.data.spending import Spender
-from smartgw.features.usage.data.topics import SPENDING, SPENDING_LOADED
+from smartgw.features.usage.data.topics import DELETIONS, SPENDING, SPENDING_LOADED
 from smartgw.features.usage.owners import with_since
 from smartgw.features.usage.problems import USAGE_STORAGE_FULL, USAGE_STORAGE_LOW
 from smartgw.features.usage.remote_api import RemoteUsageApi
@@ -51,6 +51,7 @@ class UsageFeature(Feature):
         )
         self.spending = SpendingTracker(self.ledger)
         self.spending.on_change.append(self._publish_spending)
+        self._published_deletions: dict[str, float] = {}
         self._budgeted_records: set[str] = set()
         self.budget_events = BudgetEvents(context, self.spending).source
         self._deletions = DeletionLog(context)
@@ -98,6 +99,11 @@ class UsageFeature(Feature):
             await asyncio.sleep(_POLL_SECONDS)
 
     def _publish_spending(self, spenders: Collection[Spender]) -> None:
+        before, deletions = self._published_deletions, self.spending.deletions
+        if before != deletions:
+            self._published_deletions = dict(deletions)
+            changed = {name: deletions.get(name) for name, _ in before.items() ^ deletions.items()}
+            self.context.data_plane.publish(DELETIONS, changed)
         changes = {spender.id: self.spending.totals.get(spender) for spender in spenders}
         self.context.data_plane.publish(SPENDING, changes)
         if self.spending.is_loaded:

@@ -23,12 +23,16 @@ def with_owners(table: UsageTable, day: date, former: FormerTenants) -> UsageTab
     """Return a table of a day in which the rows of former tenants have those tenants' labels."""
     if not former.names:
         return table
-    midnight = _midnight(day)
     owners = [
-        former.owner(tenant, float(since or midnight)) if tenant in former.names else tenant
+        former.owner(tenant, owned_at(since, day)) if tenant in former.names else tenant
         for tenant, since in zip(table.labels("tenant"), table.labels("since"), strict=True)
     ]
     return table.with_labels("tenant", owners)
+
+
+def owned_at(since: str, day: date) -> float:
+    """Return a Unix time at which the tenant of a row had its name, given `UsageKey.since`."""
+    return float(since or _midnight(day))
 
 
 def _midnight(day: date) -> int:

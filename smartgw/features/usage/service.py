@@ -32,6 +32,7 @@ from datetime import UTC, date, datetime, timedelta
 from typing import TYPE_CHECKING, Final
 
 from smartgw.base import slices
+from smartgw.features.tenants.former import DELETION_KEYS
 from smartgw.features.usage.book import IndexPart, Part, UsageBook, shard_of
 from smartgw.features.usage.formats import UsageTable, UsageUnavailable, read_document
 from smartgw.features.usage.index import section_of, shards_with
@@ -221,6 +222,8 @@ class UsageLedger:
     async def follow(self, first: date, cursor: str, put: Callable[[str, bytes], None]) -> str:
         """Pass the documents written since `cursor` to `put`, and return the next cursor.
 
+        The keys that log deletions of tenants come first.
+
         Without a cursor, or after the bucket was recreated, all days from `first` on are read.
 
         Raises:
@@ -235,11 +238,12 @@ class UsageLedger:
                 revision = int(number)
             else:
                 revision = bucket.revision
+                await _scan(kv, DELETION_KEYS, 0, put)
                 # This includes tomorrow, because the clocks may differ around midnight.
                 for offset in range((today() - first).days + 2):
                     await _scan(kv, f"{first + timedelta(offset)}.>", 0, put)
             if revision < bucket.revision:
-                for pattern in _DOCUMENT_PATTERNS:
+                for pattern in (DELETION_KEYS, *_DOCUMENT_PATTERNS):
                     await _scan(kv, pattern, revision, put)
             return f"{bucket.identity} {bucket.revision}"
         except (NatsUnavailable, JetStreamError) as error:

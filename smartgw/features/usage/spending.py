@@ -7,6 +7,7 @@ counters. The ledger has only finished calls, so the floor never counts a call t
 import asyncio
 import logging
 import secrets
+import time
 from array import array
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
@@ -16,8 +17,10 @@ from typing import Final
 from pydantic import BaseModel
 
 from smartgw.base.table_quota import TableQuota
+from smartgw.features.tenants.former import deletion_at
 from smartgw.features.usage.data.spending import Spender, Spent
 from smartgw.features.usage.formats import UsageUnavailable, read_document
+from smartgw.features.usage.owners import owned_at
 from smartgw.features.usage.service import UsageLedger, today
 from smartgw.proxy.limits.window import EPOCH, MAX_QUOTA_UNITS
 from smartgw.telemetry.traffic_counts import ANONYMOUS, OTHER, UNKNOWN
@@ -27,6 +30,7 @@ from smartgw_hosts.tasks import Tasks
 
 REFRESH_INTERVAL: Final = 5.0
 _LOAD_RETRY_INTERVAL: Final = 1.0
+_LATE_SECONDS: Final = 60.0
 MAX_SPENDERS: Final = 100_000
 """Maximum callers per tenant and month. Groups have a separate limit of the same size."""
 _GUARANTEED_SPENDERS: Final = 1_000
@@ -39,6 +43,7 @@ class SpendingChanges(BaseModel, defer_build=True):
 
     cursor: str
     totals: list[tuple[Spender, Spent]]
+    deletions: dict[str, float] = {}
 
 
 @dataclass(slots=True, eq=False)
@@ -72,10 +77,15 @@ class _Account:
 
 
 class MonthSums:
-    """Sums the usage documents of the month that starts on `first_day`."""
+    """Sums the usage documents of the month that starts on `first_day`.
+
+    Attributes:
+        deletions: By name, when a tenant was last deleted this month. Its rows no longer count.
+    """
 
     def __init__(self, first_day: date) -> None:
         self.first_day = first_day
+        self.deletions: dict[str, float] = {}
         self._accounts: dict[Spender, _Account] = {}
         self._changed: set[_Account] = set()
         # What each document has added, because its next version replaces that.
@@ -85,14 +95,17 @@ class MonthSums:
 
     def put(self, key: str, document: bytes) -> None:
         """Add or replace a record of the ledger, unless it is not a document of this month."""
+        if (deletion := deletion_at(key)) is not None:
+            self._forget(*deletion)
         if not key.startswith(f"{self.first_day:%Y-%m}-"):
             return
         try:
-            day = (date.fromisoformat(key.partition(".")[0]) - EPOCH).days
-            rows = list(read_document(document))
+            row_date = date.fromisoformat(key.partition(".")[0])
+            rows = [each for each in read_document(document) if self._counts(each[0], row_date)]
         except ValueError as error:
             _log.warning("budgets ignore the usage record %s: %s", key, error)
             return
+        day = (row_date - EPOCH).days
         added: dict[_Account, int] = {}
         for row, sums in rows:
             if sums.denied:
@@ -112,7 +125,18 @@ class MonthSums:
     def take_changes(self) -> dict[Spender, Spent]:
         """Return the totals that have changed since the last call."""
         changed, self._changed = self._changed, set()
-        return {account.spender: account.spent for account in changed}
+        current = (each for each in changed if self._accounts.get(each.spender) is each)
+        return {account.spender: account.spent for account in current}
+
+    def _forget(self, tenant: str, deleted_at: float) -> None:
+        if deleted_at > self.deletions.get(tenant, owned_at("", self.first_day)):
+            self.deletions[tenant] = deleted_at
+            for spender in [each for each in self._accounts if each.tenant == tenant]:
+                del self._accounts[spender]
+
+    def _counts(self, row: UsageKey, day: date) -> bool:
+        deleted_at = self.deletions.get(row.tenant)
+        return deleted_at is None or owned_at(row.since, day) >= deleted_at
 
     def _accounts_of(self, row: UsageKey) -> Iterable[_Account]:
         spenders = []
@@ -136,11 +160,13 @@ class SpendingTracker:
         is_loaded: whether `totals` has been read at least once.
         on_change: callbacks that get the spenders that changed in, or were removed from, `totals`.
             They also run after the first read, even if it found nothing.
+        deletions: see `MonthSums`.
         needed: set while any daily or monthly budget exists. Nothing is read otherwise.
     """
 
     def __init__(self, ledger: UsageLedger) -> None:
         self.totals: dict[Spender, Spent] = {}
+        self.deletions: dict[str, float] = {}
         self.is_loaded = False
         self.on_change: list[Callable[[Collection[Spender]], None]] = []
         self.needed = asyncio.Event()
@@ -163,12 +189,16 @@ class SpendingTracker:
         uploader = self._ledger.uploader
         if uploader is None:
             self._cursor = await self._ledger.follow(first_day, self._cursor, self._sums.put)
+            learned = self._forget(self._sums.deletions)
+            if self.is_loaded and any(at < time.time() - _LATE_SECONDS for at in learned):
+                self._cursor = ""  # what was forgotten may include a namesake's spending
             # Rows move between a gateway's documents, so only a complete pass adds up.
             self._update(self._sums.take_changes())
         else:
             response = await uploader.fetch_spending(self._cursor)
             changes = SpendingChanges.model_validate_json(response)
             self._cursor = changes.cursor
+            self._forget(changes.deletions)
             self._update(dict(changes.totals))
 
     def spenders_of(self, tenant: str) -> list[Spender]:
@@ -186,7 +216,10 @@ class SpendingTracker:
             for spender, version in self._versions.get(tenant, {}).items()
             if version > known
         ]
-        return SpendingChanges.model_construct(cursor=f"{scope}.{self._version}", totals=totals)
+        deletions = {name: self.deletions[name] for name in self.deletions.keys() & tenants}
+        return SpendingChanges.model_construct(
+            cursor=f"{scope}.{self._version}", totals=totals, deletions=deletions
+        )
 
     async def _run(self) -> None:
         log = RateLimitedLogger(600.0, _log)
@@ -202,10 +235,22 @@ class SpendingTracker:
     def _start_month(self, first_day: date) -> None:
         removed = list(self.totals)
         self.totals.clear()
+        self.deletions.clear()
         self._versions.clear()
         self._sums = MonthSums(first_day)
         self._cursor = ""
         self._notify(removed)
+
+    def _forget(self, deletions: Mapping[str, float]) -> Collection[float]:
+        """Drop the totals of newly deleted tenants, and return the times of those deletions."""
+        new = {name: at for name, at in deletions.items() if at > self.deletions.get(name, 0.0)}
+        if new:
+            self.deletions |= new
+            removed = [spender for name in new for spender in self._versions.pop(name, ())]
+            for spender in removed:
+                del self.totals[spender]
+            self._notify(removed)
+        return new.values()
 
     def _update(self, changes: Mapping[Spender, Spent]) -> None:
         if self.is_loaded and not changes:

@@ -49,6 +49,7 @@ class CallerBudgets:
         tenant: str = "",
         *,
         owner: str = DEFAULT_TENANT,
+        since: float = 0.0,
         spender: Spender | None = None,
         spending: dict[str, Spent] | None = None,
     ) -> None:
@@ -59,6 +60,7 @@ class CallerBudgets:
             model: the same kind of key for a catalog model, because each model has its own budget.
             tenant: see `Budget`.
             owner: the app's tenant, whose spending the next owner of the app ID must not inherit.
+            since: when a namesake of the owner was deleted, whose counters it must not inherit.
             spender: the caller in the usage ledger, or None for an anonymous caller.
             spending: a live view of `SPENDING`.
         """
@@ -72,15 +74,18 @@ class CallerBudgets:
         self._spending = spending
         self._spender_ids: list[str] = []
         spender_id = "" if spender is None else spender.id
+        tenure = f"~{since:.3f}" if since else ""
         self._add(("caller-units", app_id, caller), limits.caller, _MINUTE)
         self._add(("app-units", app_id, model), limits.app, _MINUTE)
-        self._add(("caller-day", app_id, owner, caller), limits.day, _DAY, spender_id)
-        self._add(("caller-month", app_id, owner, caller), limits.month, _MONTH, spender_id)
+        self._add(("caller-day", app_id, owner + tenure, caller), limits.day, _DAY, spender_id)
+        self._add(
+            ("caller-month", app_id, owner + tenure, caller), limits.month, _MONTH, spender_id
+        )
         group = limits.group
         if group is not None:
             spender_id = Spender(group.tenant, group=group.name).id
-            self._add(("group-day", group.id), group.day, _DAY, spender_id)
-            self._add(("group-month", group.id), group.month, _MONTH, spender_id)
+            self._add(("group-day", group.id + tenure), group.day, _DAY, spender_id)
+            self._add(("group-month", group.id + tenure), group.month, _MONTH, spender_id)
 
     def _add(
         self, key: tuple[str, ...], limit: int | None, seconds: int, spender_id: str = ""

@@ -12,7 +12,7 @@ from smartgw.features.models.data.model_router import ModelRouter
 from smartgw.features.models.data.models import Catalogs
 from smartgw.features.models.data.response_ids import ResponseKeys
 from smartgw.features.models.data.stored_responses import StoredResponses
-from smartgw.features.usage.data.topics import SPENDING, SPENDING_LOADED
+from smartgw.features.usage.data.topics import DELETIONS, SPENDING, SPENDING_LOADED
 from smartgw.proxy.explain import explain_body_limit
 from smartgw.proxy.hooks import ExplanationRecorder, Filter
 from smartgw.proxy.limits.budgets import Charged
@@ -34,6 +34,7 @@ def install(plane: LocalDataPlane) -> None:
     metering = Metering(plane.proxy, plane.settings, plane.process.secret)
     plane.extensions.append(metering)
     plane.handlers.subscribe(BUDGET_GROUPS, partial(merge_into, metering.calls.groups))
+    plane.handlers.subscribe(DELETIONS, metering.calls.note_deletions)
     plane.handlers.subscribe(SPENDING, partial(merge_into, metering.calls.spending))
     plane.handlers.subscribe(SPENDING_LOADED, lambda _: metering.calls.gate.open())
 

@@ -5,7 +5,7 @@ hosts were tried.
 """
 
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Final
 from urllib.parse import unquote_to_bytes
@@ -93,6 +93,7 @@ from smartgw.proxy.limits.window import CHECK_FAILED
 from smartgw.proxy.plugins.body import body_limit_detail
 from smartgw.proxy.proxy import Proxy
 from smartgw.proxy.upstreams import target_of
+from smartgw.proxy.worker.topics import merge_into
 from smartgw.routing.access_config import (
     MAX_TEXT,
     OPEN_ACCESS,
@@ -137,6 +138,7 @@ class CallMeter(CallHandler):
     ) -> None:
         self.groups: dict[str, BudgetGroup] = {}
         self.spending: dict[str, Spent] = {}
+        self._deletions: dict[str, float] = {}
         self.gate = SpendingGate()
         self._proxy = proxy
         self._meter = proxy.limits.meter
@@ -423,6 +425,11 @@ class CallMeter(CallHandler):
         result = self._meter.begin(budgets.charge(call.units), self._on_charged, exchange)
         return result is not None and self._handle_charge(exchange, call, result[0], result[1])
 
+    def note_deletions(self, changes: Mapping[str, float | None]) -> None:
+        """Apply changes of `DELETIONS`."""
+        merge_into(self._deletions, changes)
+        self._budget_cache.clear()
+
     def budgets(self, exchange: Exchange, call: MeteredCall) -> CallerBudgets:
         """Return a caller's budgets for the app that it called."""
         consumer, vhost = exchange.consumer, exchange.vhost
@@ -442,6 +449,7 @@ class CallMeter(CallHandler):
                 model=model_key,
                 tenant=exchange.tenant,
                 owner=owner,
+                since=self._deletions.get(owner, 0.0),
                 spender=None if consumer is None else Spender(owner, vhost.app_id, consumer.text),
                 spending=self.spending,
             )

@@ -7,5 +7,7 @@ from smartgw.proxy.worker.topics import KeyedTopic, Stage, Topic
 
 SPENDING: Final = KeyedTopic[Spent]("spending", Stage.AFTER_APPS, size=lambda spent: 40)
 """This month's spending by `Spender.id`."""
+DELETIONS: Final = KeyedTopic[float]("tenant deletions", Stage.AFTER_APPS, size=lambda at: 20)
+"""By name, the Unix time at which a tenant was last deleted this month."""
 SPENDING_LOADED: Final = Topic[None]("spending loaded", Stage.COMPLETE)
 """Follows the first complete `SPENDING`."""

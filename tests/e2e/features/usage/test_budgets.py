@@ -136,6 +136,32 @@ def test_a_remote_gateway_shares_budgets_and_enforces_them_when_cut_off() -> Non
         wait_for_balance(source, "chat", key, {"caller-month": 0})
 
 
+def test_a_new_tenant_does_not_inherit_the_spending_of_a_deleted_namesake() -> None:
+    with run_platform() as platform:
+
+        def sign_up() -> str:
+            platform.call_ok("PUT", "tenants/shop", {})
+            app = {"tenant": "shop", "protocol": "llm", "callers": ["keys"]}
+            platform.call_ok("PUT", "apps/chat", app)
+            platform.call_ok("PUT", "budget-groups/team?tenant=shop", {"month": 200})
+            fields = {"tenant": "shop", "apps": ["chat"], "budget_group": "team"}
+            return str(platform.call_ok("POST", "keys", fields)["key"])
+
+        def recorded() -> list[int]:
+            return [row["used"] for row in platform.call_ok("GET", "budgets")["budgets"]]
+
+        gateway, key = platform.gateway, sign_up()
+        platform.cluster.host(hundred_tokens, "chat")
+        assert [call(gateway, "chat", key) for _ in range(3)] == [200, 200, 429]
+        wait_until(lambda: recorded() == [200], timeout=40)
+        platform.call_ok("DELETE", "apps/chat?force=true")
+        platform.call_ok("DELETE", "tenants/shop")
+
+        key = sign_up()
+        wait_for_balance(gateway, "chat", key, {"group-month": 200})
+        assert recorded() == [0]
+
+
 def test_groups_at_a_remote_gateway_that_gains_a_tenant_and_restarts() -> None:
     with run_platform() as platform:
         keys = {}

@@ -45,6 +45,18 @@ def test_a_document_replaces_its_earlier_version_in_any_order_of_days() -> None:
     assert not sums.take_changes()
 
 
+def test_a_deleted_tenants_spending_does_not_count_for_its_namesake() -> None:
+    sums = MonthSums(FIRST)
+    sums.put("2027-01-01.east.0", document(100, "ann", group="team"))
+    sums.put(f"former.acme.{(DAY * 86_400 - 1) * 1000}", b"{}")
+    assert sums.take_changes()[TEAM] == Spent(DAY, 100, 100)
+    sums.put(f"former.acme.{(DAY * 86_400 + 60) * 1000}", b"{}")
+    sums.put("2027-01-01.east.0", document(101, "ann", group="team"))
+    assert not sums.take_changes()
+    sums.put("2027-01-02.east.0", document(5, "ann", group="team"))
+    assert sums.take_changes() == dict.fromkeys((ANN, TEAM), Spent(DAY + 1, 5, 5))
+
+
 def test_a_row_that_was_stored_with_the_groups_id_counts_for_the_group() -> None:
     sums = MonthSums(FIRST)
     sums.put("2027-01-01.east.0", document(5, "ann", group="acme.team"))
