@@ -5,11 +5,13 @@ import asyncio
 import shlex
 import sys
 import time
+from collections.abc import Mapping
 from contextlib import nullcontext
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Final
 
+from smartgw.base.os import memory
 from smartgw.base.wording import pluralize
 from smartgw.cli.backup import (
     BACKUP_KEY,
@@ -26,10 +28,10 @@ from smartgw.client.errors import CommandError
 from smartgw.client.local_gateway import connectable
 from smartgw.client.output import print_result, report
 from smartgw.client.parser import JSON, Command, argument
-from smartgw.features.changes.backup.archive import Backup, BackupError, BackupFile
+from smartgw.features.changes.backup.archive import BackupError, BackupFile
 from smartgw.features.changes.backup.client import BucketClient
 from smartgw.features.changes.backup.history import record_restore
-from smartgw.features.changes.backup.plan import ForceReason, Plan, Sources, make_plan
+from smartgw.features.changes.backup.plan import BucketWrite, ForceReason, Plan, make_plan
 from smartgw.features.changes.backup.restore import (
     restore_bucket,
 )
@@ -41,6 +43,10 @@ from smartgw.state.config_state import Kept
 from smartgw.state.kinds import path_of
 from smartgw_hosts.files import remove_file
 
+_ORDER: Final = (BucketKind.CERTS, BucketKind.STATE, BucketKind.USAGE)
+"""Restored apps must find their certificates instead of ordering new ones, and must not wait for
+the usage, which takes minutes and may not fit.
+"""
 _SWITCH_TIMEOUT: Final = 15.0
 _SWITCH_RECORDS_PER_SECOND: Final = 2_000
 """A busy gateway reads at least this many, which extends the timeout."""
@@ -101,54 +107,146 @@ def run(args: argparse.Namespace) -> int:
         args.only = [BucketKind.STATE.label]
     settings = load_settings(args)
     with nullcontext() if args.file is None else open_backup(args) as file:
-        backup = None if file is None else file.read()
         result = with_nats(
-            settings,
-            config_path(args),
-            lambda client: _restore(client, settings, file, backup, args),
+            settings, config_path(args), lambda client: _Restore(client, settings, file, args).run()
         )
-    has_restored_state = backup is not None and (
-        not args.only or BucketKind.STATE.label in args.only
-    )
-    is_complete = has_restored_state and not (args.dry_run or args.reopen)
-    if is_complete and (config := config_path(args)):
-        # This completes an `init --restore`, even one that was interrupted.
-        marker = MachineDirectory(config.parent).restore_pending
-        if marker.exists():
-            remove_file(marker)
     return print_result(args, result, ())
 
 
-async def _restore(
-    client: BucketClient,
-    settings: Settings,
-    file: BackupFile | None,
-    backup: Backup | None,
-    args: argparse.Namespace,
-) -> dict[str, object]:
-    """Choose the sources, plan and write, and return the report for --json."""
-    request = RestoreRequest(
-        backup=backup,
-        from_gateway=args.from_gateway,
-        only=args.only or (),
-        reopen=args.reopen or (),
-        ignore_missing_keys=args.ignore_missing_keys,
-        config=config_path(args),
-    )
-    sources = await choose_sources(client, settings, request)
-    plan = make_plan(sources, time.time())
-    result = _show_plan(client, sources, plan, args)
-    # Naming the records confirms everything but a change of their owner.
-    is_confirmed = args.force or (args.reopen and not plan.has_namesakes)
-    if args.dry_run:
-        advice = " The restore needs --force." if plan.force_reasons else ""
-        _print_progress(args, f"Nothing was written.{advice}")
-    elif plan.force_reasons and not is_confirmed:
-        in_use = " and ".join(map(client.name, plan.in_use))
-        raise CommandError(_REFUSALS[plan.force_reasons[0]].format(in_use=in_use))
-    else:
-        await _write(client, settings, file, sources, plan, args)
-    return result
+class _Restore:
+    """Plans all buckets, and then writes them.
+
+    To save memory, the records of the certificates and the usage are dropped after planning, and
+    read again when it is their turn. The state is written exactly as it was reviewed.
+    """
+
+    def __init__(
+        self,
+        client: BucketClient,
+        settings: Settings,
+        file: BackupFile | None,
+        args: argparse.Namespace,
+    ) -> None:
+        self._client = client
+        self._settings = settings
+        self._args = args
+        self._request = RestoreRequest(
+            file,
+            from_gateway=args.from_gateway,
+            reopen=args.reopen or (),
+            ignore_missing_keys=args.ignore_missing_keys,
+            config=config_path(args),
+        )
+        self._kinds = [kind for kind in _ORDER if not args.only or kind.label in args.only]
+        self._state_write: BucketWrite | None = None
+
+    async def run(self) -> dict[str, object]:
+        """Return the report for --json."""
+        args = self._args
+        state_last = sorted(self._kinds, key=lambda kind: kind is BucketKind.STATE)
+        plans = {kind: await self._preview(kind) for kind in state_last}
+        result = _show_plans(self._client, plans, args)
+        reasons = sorted({reason for plan in plans.values() for reason in plan.force_reasons})
+        # Naming the records confirms everything but a change of their owner.
+        is_confirmed = args.force or (args.reopen and ForceReason.NAMESAKE not in reasons)
+        if args.dry_run:
+            advice = " The restore needs --force." if reasons else ""
+            _print_progress(args, f"Nothing was written.{advice}")
+        elif reasons and not is_confirmed:
+            in_use = (kind for kind, plan in plans.items() if plan.changes_live_data)
+            names = " and ".join(map(self._client.name, in_use))
+            raise CommandError(_REFUSALS[reasons[0]].format(in_use=names))
+        else:
+            await self._write_all(plans)
+        return result
+
+    async def _plan(self, kind: BucketKind) -> Plan:
+        memory.trim_heap()
+        sources = await choose_sources(self._client, self._settings, self._request, kind)
+        return make_plan(sources, time.time())
+
+    async def _preview(self, kind: BucketKind) -> Plan:
+        plan = await self._plan(kind)
+        if kind is BucketKind.STATE:
+            self._state_write = plan.write
+        return replace(plan, write=None)
+
+    async def _write_all(self, plans: Mapping[BucketKind, Plan]) -> None:
+        written: dict[BucketKind, Plan] = {}
+        for kind in (kind for kind in self._kinds if plans[kind].counts is not None):
+            try:
+                await self._write(kind)
+            except BackupError as error:
+                if kind is not BucketKind.USAGE or len(self._kinds) == 1:
+                    raise CommandError(
+                        f"{error}. The restore is incomplete; run it again"
+                    ) from None
+                await self._finish(written)
+                source = "FILE" if self._request.file else "--empty"
+                raise CommandError(
+                    f"{error}. Everything but the usage is restored. Give NATS more storage if it "
+                    f"is full, and run `smartgw backup restore --only usage {source}`"
+                ) from None
+            written[kind] = plans[kind]
+            _print_progress(self._args, f"{self._client.name(kind)}: restored and verified")
+        await self._finish(written)
+        if self._request.from_gateway and BucketKind.USAGE in written:
+            command = "smartgw backup restore --only usage FILE"
+            _print_progress(self._args, f"Gateways have no copy of past usage. Use: {command}")
+
+    async def _write(self, kind: BucketKind) -> None:
+        if kind is BucketKind.STATE:
+            write, self._state_write = self._state_write, None
+        else:
+            write = (await self._plan(kind)).write
+        if write is None:
+            return
+        file, settings = self._request.file, self._settings
+        replicas = self._args.replicas or max(write.source.replicas, settings.state.replicas)
+        try:
+            # A gateway may have recreated the bucket with fewer replicas than it had.
+            if write.live_replicas is not None and write.live_replicas < replicas:
+                await self._client.set_replicas(kind, replicas)
+            revision = await restore_bucket(
+                self._client,
+                kind,
+                write.source,
+                replicas,
+                repair=write.is_repair,
+                keep_later=write.keep_later,
+                from_gateway=self._request.from_gateway,
+                read_streamed=tuple if file is None else file.usage,
+            )
+        except BackupError as error:
+            if not write.is_repair:
+                raise
+            # NATS can deadlock when a write replaces a message that it cannot read.
+            raise BackupError(
+                f"{error}. If NATS has stopped responding, restart it first"
+            ) from None
+        if kind is BucketKind.STATE:
+            timeout = _SWITCH_TIMEOUT + len(write.source.records) / _SWITCH_RECORDS_PER_SECOND
+            await asyncio.to_thread(_wait_for_gateway, settings, revision, timeout)
+
+    async def _finish(self, written: Mapping[BucketKind, Plan]) -> None:
+        request = self._request
+        try:
+            if written:
+                await record_restore(
+                    self._client,
+                    self._settings,
+                    written,
+                    created=None if request.file is None else request.file.created,
+                    from_gateway=request.from_gateway,
+                )
+        except BackupError as error:
+            report([f"warning: the restore is not in the change history: {error}"], sys.stderr)
+        has_state = request.file and BucketKind.STATE in self._kinds and not request.reopen
+        if has_state and request.config is not None:
+            # This completes an `init --restore`, even one that was interrupted.
+            marker = MachineDirectory(request.config.parent).restore_pending
+            if marker.exists():
+                remove_file(marker)
 
 
 def _print_progress(args: argparse.Namespace, line: str) -> None:
@@ -156,31 +254,25 @@ def _print_progress(args: argparse.Namespace, line: str) -> None:
         print(line, flush=True)
 
 
-# ---- showing the plan ----
-
-
-def _show_plan(
-    client: BucketClient, sources: Sources, plan: Plan, args: argparse.Namespace
+def _show_plans(
+    client: BucketClient, plans: Mapping[BucketKind, Plan], args: argparse.Namespace
 ) -> dict[str, object]:
-    """Print a plan, and return the report for --json. Raises the plan's error, if it has one."""
+    """Print the plans, and return the report for --json. Raises the error of the state's plan."""
     changes = {}
-    for kind, target in sources.targets.items():
+    for kind, plan in plans.items():
         name = client.name(kind)
-        if kind not in plan.writes:
-            status = "left unchanged" if target.source is None else "up to date"
-            _print_progress(args, f"{name}: {status}")
+        if (counts := plan.counts) is None:
+            _print_progress(
+                args, f"{name}: {'up to date' if plan.has_source else 'left unchanged'}"
+            )
             continue
-        records, additions = plan.writes[kind].changes, plan.writes[kind].additions
         _print_progress(
             args,
-            f"{name}: {pluralize(additions, 'record')} to add, "
-            f"{len(records.overwrite):,} to overwrite, {len(records.delete):,} to delete",
+            f"{name}: {pluralize(counts.add, 'record')} to add, "
+            f"{counts.overwrite:,} to overwrite, {counts.delete:,} to delete",
         )
-        changes[name] = {
-            "add": additions,
-            "overwrite": len(records.overwrite),
-            "delete": len(records.delete),
-        }
+        changes[name] = counts._asdict()
+    plan = plans.get(BucketKind.STATE, Plan(has_source=False))
     if count := plan.only_on_gateway:
         _print_progress(
             args, f"This gateway's copy of the state has {count:,} changes that the backup lacks."
@@ -204,7 +296,7 @@ def _show_plan(
         "kept_closed": kept,
         "revived": [asdict(credential) for credential in plan.revived],
         "warnings": warnings,
-        "needs_force": bool(plan.force_reasons),
+        "needs_force": any(each.force_reasons for each in plans.values()),
         "dry_run": args.dry_run,
     }
 
@@ -217,58 +309,6 @@ def _describe_kept(args: argparse.Namespace, item: Kept) -> dict[str, str]:
     words = ("smartgw", "backup", "restore", *given, "--reopen", record)
     command = shlex.join((*words, str(args.file.absolute())))
     return {"record": record, "message": item.message, "reopen": command}
-
-
-# ---- writing ----
-
-
-async def _write(
-    client: BucketClient,
-    settings: Settings,
-    file: BackupFile | None,
-    sources: Sources,
-    plan: Plan,
-    args: argparse.Namespace,
-) -> None:
-    for kind, write in plan.writes.items():
-        target = sources.targets[kind]
-        replicas = args.replicas or max(write.source.replicas, settings.state.replicas)
-        try:
-            # A gateway may have recreated the bucket with fewer replicas than it had.
-            if target.live is not None and target.live.replicas < replicas:
-                await client.set_replicas(kind, replicas)
-            revision = await restore_bucket(
-                client,
-                kind,
-                write.source,
-                replicas,
-                repair=target.is_repair,
-                keep_later=write.keep_later,
-                from_gateway=sources.from_gateway,
-                read_streamed=tuple if file is None else file.usage,
-            )
-        except BackupError as error:
-            # NATS can deadlock when a write replaces a message that it cannot read.
-            advice = (
-                ". If NATS has stopped responding, restart it first" if target.is_repair else ""
-            )
-            raise CommandError(
-                f"{error}. The restore is incomplete; run it again{advice}"
-            ) from None
-        _print_progress(args, f"{client.name(kind)}: restored and verified")
-        if kind is BucketKind.STATE:
-            timeout = _SWITCH_TIMEOUT + len(write.source.records) / _SWITCH_RECORDS_PER_SECOND
-            await asyncio.to_thread(_wait_for_gateway, settings, revision, timeout)
-    if plan.writes:
-        try:
-            await record_restore(client, settings, sources, plan)
-        except BackupError as error:
-            report([f"warning: the restore is not in the change history: {error}"], sys.stderr)
-    if sources.from_gateway and BucketKind.USAGE in plan.writes:
-        _print_progress(
-            args,
-            "Gateways have no copy of past usage. Use: smartgw backup restore --only usage FILE",
-        )
 
 
 def _wait_for_gateway(settings: Settings, revision: int, timeout: float) -> None:

@@ -10,7 +10,13 @@ from smartgw.cli.backup import (
     local_keys,
 )
 from smartgw.client.errors import CommandError
-from smartgw.features.changes.backup.archive import Backup, BackupError, BucketSnapshot, Records
+from smartgw.features.changes.backup.archive import (
+    Backup,
+    BackupError,
+    BackupFile,
+    BucketSnapshot,
+    Records,
+)
 from smartgw.features.changes.backup.client import BucketClient, DamagedBucket, without_deletions
 from smartgw.features.changes.backup.kept import with_reopened
 from smartgw.features.changes.backup.namesakes import reused_names
@@ -29,7 +35,7 @@ from smartgw.features.changes.backup.sources import (
 from smartgw.features.gateways.local.directory import MachineDirectory
 from smartgw.features.sign_in.data.sign_outs import SignOut
 from smartgw.settings.gateway import Settings
-from smartgw.state.buckets import DURABLE_BUCKETS, BucketKind
+from smartgw.state.buckets import BucketKind
 from smartgw.state.config_state import KeyValueEntry
 from smartgw.state.kinds import encode, key_of
 
@@ -39,51 +45,42 @@ class RestoreRequest:
     """What the operator has asked for. Without a file or `from_gateway`, that is `--empty`.
 
     Attributes:
-        only: The labels of the buckets to restore, or none for all of them.
         reopen: The paths of the only records to restore, even if that reopens access.
         config: The path of the gateway's configuration file.
     """
 
-    backup: Backup | None
+    file: BackupFile | None
     from_gateway: bool
-    only: Sequence[str]
     reopen: Sequence[str]
     ignore_missing_keys: bool
     config: Path | None
 
 
 async def choose_sources(
-    client: BucketClient, settings: Settings, request: RestoreRequest
+    client: BucketClient, settings: Settings, request: RestoreRequest, kind: BucketKind
 ) -> Sources:
-    """Read the buckets and this gateway's copies, and choose what each bucket is restored from."""
-    backup, only = request.backup, request.only
-    # Restore the state last, so that restored apps find their certificates instead of ordering new
-    # ones.
-    kinds = [kind for kind in reversed(DURABLE_BUCKETS) if not only or kind.label in only]
-    found = [await _read_target(client, kind, settings, backup) for kind in kinds]
-    served = BucketSnapshot({})
-    if found[-1].kind is BucketKind.STATE:
-        served = _served_state(found[-1], settings, backup)
-    targets = {target.kind: _with_source(target, served, settings, request) for target in found}
-    if (usage := targets.get(BucketKind.USAGE)) and usage.source is not None:
-        missing = await client.missing(usage.kind, usage.source.streamed_keys, usage.live)
-        targets[usage.kind] = replace(usage, source=replace(usage.source, streamed_keys=missing))
-    chosen = {kind: target.source for kind, target in targets.items() if target.source is not None}
-    if not request.ignore_missing_keys:
-        _check_keys(Backup(time.time(), chosen), settings)
-
+    """Read a bucket and this gateway's copy, and choose what the bucket is restored from."""
+    target = await _read_target(client, kind, settings)
+    is_state = kind is BucketKind.STATE
+    # If the state's bucket is lost, this gateway serves its own copy.
+    served = _state_copy(settings) if is_state and target.needs_restore else target.data
+    backup = None if request.file is None else request.file.read(kind, served.records)
+    target = _with_source(target, backup, served, settings, request)
     remnants: Records | BackupError = {}
-    if BucketKind.STATE in chosen:
-        state = targets[BucketKind.STATE]
-        may_discard = not request.from_gateway if backup is None else is_confirmed(state.live)
-        if not may_discard:
-            remnants = await _read_remnants(client, state)
     reused: frozenset[str] = frozenset()
-    if backup is not None and BucketKind.STATE in chosen and served.records:
-        with suppress(BackupError):  # a broken usage bucket must not prevent a restore
-            reused = reused_names(await client.deleted_tenants(), backup, served.records)
+    if (source := target.source) is not None:
+        missing = await client.missing(kind, source.streamed_keys, target.live)
+        target = replace(target, source=replace(source, streamed_keys=missing))
+        if not request.ignore_missing_keys:
+            _check_keys(Backup(time.time(), {kind: source}), settings)
+        may_discard = not request.from_gateway if backup is None else is_confirmed(target.live)
+        if is_state and not may_discard:
+            remnants = await _read_remnants(client, target)
+        if is_state and backup is not None and served.records:
+            with suppress(BackupError):  # a broken usage bucket must not prevent a restore
+                reused = reused_names(await client.deleted_tenants(), backup, served.records)
     return Sources(
-        targets,
+        target,
         backup,
         from_gateway=request.from_gateway,
         served=served,
@@ -94,12 +91,16 @@ async def choose_sources(
 
 
 def _with_source(
-    target: Target, served: BucketSnapshot, settings: Settings, request: RestoreRequest
+    target: Target,
+    backup: Backup | None,
+    served: BucketSnapshot,
+    settings: Settings,
+    request: RestoreRequest,
 ) -> Target:
-    if request.backup is not None and request.reopen:
-        return _with_reopened_records(target, request.backup, request.reopen)
-    if request.backup is not None:
-        return _with_backup(target, request.backup, served.records, settings, request.config)
+    if backup is not None and request.reopen:
+        return _with_reopened_records(target, backup, request.reopen)
+    if backup is not None:
+        return _with_backup(target, backup, served.records, settings, request.config)
     if request.from_gateway:
         return _with_gateway_copy(target, served, settings)
     return replace(target, source=BucketSnapshot({})) if target.needs_restore else target
@@ -117,26 +118,16 @@ def _with_reopened_records(target: Target, backup: Backup, paths: Sequence[str])
     return replace(target, source=with_reopened(target.data, earlier, paths))
 
 
-async def _read_target(
-    client: BucketClient, kind: BucketKind, settings: Settings, backup: Backup | None
-) -> Target:
+async def _read_target(client: BucketClient, kind: BucketKind, settings: Settings) -> Target:
     """Return a bucket's contents and its damage. A damaged bucket counts as having no data."""
     try:
-        live = await read_checked(client, kind, settings)
+        return Target(kind, await read_checked(client, kind, settings))
     except DamagedBucket as damage:
         readable = without_deletions(damage.entries)
         markers = {key: entry for key, entry in readable.items() if not kind.is_data(key)}
         bucket = await client.info(kind)
         live = BucketSnapshot(markers, replicas=bucket.replicas if bucket else 0)
         return Target(kind, live, damage, is_repair=True)
-    return Target(kind, live and _deduplicated(kind, live, backup))
-
-
-def _deduplicated(kind: BucketKind, found: BucketSnapshot, backup: Backup | None) -> BucketSnapshot:
-    """Keep only one copy in memory of the records that have not changed since the backup."""
-    if backup is None or kind not in backup.buckets:
-        return found
-    return found.sharing_memory_with(backup.buckets[kind].records)
 
 
 async def _read_remnants(client: BucketClient, state: Target) -> Records | BackupError:
@@ -191,13 +182,6 @@ def _with_backup(
             copies = from_gateway(kind, settings).records
             source = replace(source, records={**source.records, **copies})
     return replace(target, source=source)
-
-
-def _served_state(state: Target, settings: Settings, backup: Backup | None) -> BucketSnapshot:
-    """Return the state that this gateway serves, which is its own copy if the bucket is lost."""
-    if not state.needs_restore:
-        return state.data
-    return _deduplicated(state.kind, _state_copy(settings), backup)
 
 
 def _state_copy(settings: Settings) -> BucketSnapshot:

@@ -299,3 +299,36 @@ def test_the_usage_bucket_exists_before_its_first_use() -> None:
         wait_until(lambda: "config" in jetstream_request(cluster.nats, subject))
     finally:
         cluster.stop()
+
+
+def test_a_full_usage_bucket_does_not_keep_the_configuration_from_being_restored(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    cluster = Cluster()
+    try:
+        key = {"key_file": str(seed_file(tmp_path / "vault.seed", "vault"))}
+        gateway = cluster.gateway({"state": {"bucket": "full"}, "encryption": key})
+        options = [str(tmp_path / "backup"), "--config", str(gateway.config)]
+        subject = jetstream.bucket_info_subject("full-usage")
+        wait_until(lambda: "config" in jetstream_request(cluster.nats, subject))
+        jetstream_request(cluster.nats, jetstream.subject("full-usage", "tables.0"), b"rows")
+        register(gateway, "shop")
+        assert main(["backup", "create", *options]) == 0
+        assert gateway.internal("/api/v3/apps/shop?wait=30&force=true", "DELETE")[0] < 300
+
+        def limit_usage(size: int) -> None:
+            config = jetstream_request(cluster.nats, subject)["config"] | {"max_bytes": size}
+            update = subject.replace("INFO", "UPDATE")
+            assert "config" in jetstream_request(cluster.nats, update, json.dumps(config).encode())
+
+        only_tables = json.dumps({"filter": jetstream.subject("full-usage", "tables.*")})
+        jetstream_request(cluster.nats, subject.replace("INFO", "PURGE"), only_tables.encode())
+        limit_usage(1)
+        assert main(["backup", "restore", "--force", *options]) == 1
+        assert "--only usage FILE" in " ".join(capsys.readouterr().err.split())
+        assert gateway.internal("/api/v3/apps/shop")[0] == 200
+        limit_usage(-1)
+        assert main(["backup", "restore", "--only", "usage", *options]) == 0
+        assert main(["backup", "create", *options]) == 0
+    finally:
+        cluster.stop()

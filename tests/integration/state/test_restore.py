@@ -203,19 +203,23 @@ async def test_an_interrupted_restore_is_never_served(
 
 
 async def test_a_restore_holds_an_unchanged_record_once(
-    gateways: StoreGroup, client: BucketClient
+    gateways: StoreGroup, client: BucketClient, tmp_path: Path
 ) -> None:
     store = (await gateways.add()).store
     same, changed, added = (register(app_id=name) for name in ("same", "changed", "added"))
     for app in (added, changed, same):
         await store.write(app)
     earlier = snapshot(same, register(app_id="changed", limit=5), register(app_id="deleted"))
-    request = RestoreRequest(Backup(1.0, {STATE: earlier}), False, ["state"], (), True, None)
+    key = Encryptor([Identity.from_seed(bytes(32))])
+    write_backup(tmp_path / "backup", Backup(1.0, {STATE: earlier}), key)
 
-    chosen = await choose_sources(client, settings_for("nats://127.0.0.1:1"), request)
+    with archive.open_seekable(tmp_path / "backup") as file:
+        request = RestoreRequest(archive.BackupFile("backup", file, key), False, (), True, None)
+        chosen = await choose_sources(client, settings_for("nats://127.0.0.1:1"), request, STATE)
 
     assert chosen.served.records == sources.data_of(STATE, await client.read(STATE)).records
-    assert chosen.served.records[key_of(same)].value is earlier.records[key_of(same)].value
+    assert chosen.backup is not None
+    assert chosen.served.records[key_of(same)].value is chosen.backup.state[key_of(same)].value
 
 
 async def test_a_bucket_recreated_by_a_new_gateway_still_counts_as_lost(

@@ -82,16 +82,13 @@ class BucketSnapshot:
         """The number of records, including the streamed ones."""
         return len(self.records) + len(self.streamed_keys)
 
-    def sharing_memory_with(self, known: Records) -> BucketSnapshot:
-        """Return an equal snapshot that reuses the keys and values that `known` also has."""
-        records = {}
-        for entry in self.records.values():
-            other = known.get(entry.key)
-            if other is not None and other.value == entry.value:
-                records[other.key] = replace(entry, key=other.key, value=other.value)
-            else:
-                records[entry.key] = entry
-        return replace(self, records=records)
+
+def reusing(known: Records, entry: KeyValueEntry) -> KeyValueEntry:
+    """Return an equal entry that shares its memory with an unchanged one in `known`."""
+    other = known.get(entry.key)
+    if other is None or other.value != entry.value:
+        return entry
+    return other if other == entry else replace(entry, key=other.key, value=other.value)
 
 
 @dataclass(frozen=True)
@@ -271,28 +268,40 @@ class BackupFile:
             if self._header.get("data_format") != DATA_FORMAT:
                 raise BackupError(incompatible(f"the backup {name}", fix="use another backup file"))
 
-    def read(self) -> Backup:
-        """Check every record, and return the backup. Its usage has only `streamed_keys`."""
+    @property
+    def created(self) -> float:
+        """The Unix time of the backup."""
+        with _explaining_errors(self._name):
+            return _time(self._header["created"])
+
+    def read(self, only: BucketKind | None = None, known: Records | None = None) -> Backup:
+        """Check and return all buckets, or `only` one. The usage has only `streamed_keys`.
+
+        Args:
+            known: Records that are already in memory, and need not be held twice.
+        """
         with _explaining_errors(self._name):
             summaries = {_KINDS[label]: each for label, each in self._header["buckets"].items()}
             loaded: dict[BucketKind, dict[str, KeyValueEntry]] = {kind: {} for kind in summaries}
             streamed: dict[BucketKind, set[str]] = {kind: set() for kind in summaries}
-            for kind, entry in self._entries():
+            for kind, entry in self._entries(only):
                 if kind is BucketKind.USAGE:
                     streamed[kind].add(entry.key)
                 else:
-                    loaded[kind][entry.key] = entry
+                    shared = reusing(known or {}, entry)
+                    loaded[kind][shared.key] = shared
             buckets = {
                 kind: BucketSnapshot(
                     loaded[kind], _count(each["revision"]), _count(each["replicas"]), streamed[kind]
                 )
                 for kind, each in summaries.items()
+                if only in (None, kind)
             }
-            return Backup(_time(self._header["created"]), buckets)
+            return Backup(self.created, buckets)
 
     def usage(self) -> Iterator[KeyValueEntry]:
         """Yield the records of usage."""
-        return (entry for kind, entry in self._entries() if kind is BucketKind.USAGE)
+        return (entry for _, entry in self._entries(BucketKind.USAGE))
 
     def checksum(self) -> _Checksum:
         """Check every record, and return their checksum."""
@@ -301,14 +310,18 @@ class BackupFile:
             checksum.add(entry)
         return checksum
 
-    def _entries(self) -> Iterator[tuple[BucketKind, KeyValueEntry]]:
+    def _entries(
+        self, only: BucketKind | None = None
+    ) -> Iterator[tuple[BucketKind, KeyValueEntry]]:
         with _explaining_errors(self._name):
             documents = self._documents()
             for label, summary in next(documents)["buckets"].items():
                 kind = _KINDS[label]
                 for _ in range(summary["records"]):
-                    yield kind, _entry(kind, *next(documents))
-            for document in documents:
+                    document = next(documents)
+                    if only in (None, kind):
+                        yield kind, _entry(kind, *document)
+            for document in documents if only in (None, BucketKind.USAGE) else ():
                 yield BucketKind.USAGE, _entry(BucketKind.USAGE, *document)
 
     def _documents(self) -> Iterator[Any]:

@@ -19,7 +19,7 @@ from itertools import batched, islice
 from pathlib import Path
 from typing import Final
 
-from smartgw.features.changes.backup.archive import BackupError, BucketSnapshot, Records
+from smartgw.features.changes.backup.archive import BackupError, BucketSnapshot, Records, reusing
 from smartgw.features.tenants.former import logged_deletions
 from smartgw.settings.gateway import Settings
 from smartgw.state import jetstream
@@ -37,7 +37,7 @@ TIMEOUT: Final = 15.0
 _MAX_IN_FLIGHT: Final = 12
 """Concurrent requests. Twelve of the largest records fit into the connection's 1 MiB buffer."""
 _MAX_BATCH_WRITES: Final = 100
-"""Gateways apply a batch without yielding to their visitors."""
+"""Gateways apply a batch without a pause."""
 _MAX_BATCH_BYTES: Final = 512 << 10
 """With their headers, the writes of a batch also fit into that buffer."""
 _POLL_INTERVAL: Final = 0.02
@@ -76,6 +76,7 @@ class _Collector:
         self.complete = False
         self.is_forked = False
         self.copy: ConfigState | None = None
+        self.known: Records = {}
         self._check: LossCheck | None = None
         self._seen: set[str] = set()
 
@@ -92,6 +93,7 @@ class _Collector:
 
     def add_entry(self, entry: KeyValueEntry, *, from_sync: bool) -> None:
         self.revision = max(self.revision, entry.revision)
+        entry = reusing(self.known, entry)
         self.entries[entry.key] = entry
         self._seen.add(entry.key)
 
@@ -109,6 +111,7 @@ class _Collector:
     def release(self) -> None:
         """Free the memory of a finished read."""
         self.entries = {}
+        self.known = {}
         self.copy = self._check = None
         self._seen = set()
 
@@ -208,17 +211,18 @@ class BucketClient:
     async def readable_entries(self, kind: BucketKind) -> Records:
         """Return the last entry of each key, including deletions, even if the bucket is damaged."""
         try:
-            return (await self._read_stream(kind, None)).records
+            return (await self._read_stream(kind, None, {})).records
         except DamagedBucket as damage:
             return damage.entries
 
     async def read(
-        self, kind: BucketKind, copy: ConfigState | None = None
+        self, kind: BucketKind, copy: ConfigState | None = None, known: Records | None = None
     ) -> BucketSnapshot | None:
         """Return all records of a bucket, or None if it does not exist.
 
         The snapshot never contains part of an atomic change. That of the usage has only the markers
-        as records, and `streamed_keys`, which may include deleted keys.
+        as records, and `streamed_keys`, which may include deleted keys. Records that equal those
+        in `known` share their memory.
 
         Raises:
             DamagedBucket: Some records are unreadable, or the bucket lacks a write of `copy`.
@@ -227,7 +231,7 @@ class BucketClient:
         if bucket is None:
             return None
         if kind in self._readers:
-            snapshot = await self._read_stream(kind, copy)
+            snapshot = await self._read_stream(kind, copy, known or {})
             snapshot = replace(snapshot, records=without_deletions(snapshot.records))
         else:
             if (keys := await self._buckets[kind].keys()) is None:
@@ -258,10 +262,13 @@ class BucketClient:
             missing.remove(entry.key)
         return missing
 
-    async def _read_stream(self, kind: BucketKind, copy: ConfigState | None) -> BucketSnapshot:
+    async def _read_stream(
+        self, kind: BucketKind, copy: ConfigState | None, known: Records
+    ) -> BucketSnapshot:
         follower, collector = self._readers[kind]
         collector.complete = False
         collector.copy = copy
+        collector.known = known
         collector.revision = furthest = bad_reads = 0
         clock = asyncio.get_running_loop().time
         follower.start()

@@ -2,13 +2,12 @@
 
 import secrets
 import time
-from contextlib import suppress
+from collections.abc import Mapping
 
 from smartgw.control.api.responses import rfc3339
-from smartgw.control.health.changes import MAX_OWNERS, PLATFORM_AUTHOR, ReportedChange
-from smartgw.features.apps.queries import apps_of_keys
+from smartgw.control.health.changes import PLATFORM_AUTHOR, ReportedChange
 from smartgw.features.changes.backup.client import BucketClient
-from smartgw.features.changes.backup.plan import Plan, Sources
+from smartgw.features.changes.backup.plan import Plan
 from smartgw.features.changes.stored_history import change_key
 from smartgw.settings.gateway import Settings
 from smartgw.state import jetstream
@@ -22,28 +21,24 @@ _BUCKET_NAMES = {
 
 
 async def record_restore(
-    client: BucketClient, settings: Settings, sources: Sources, plan: Plan
+    client: BucketClient,
+    settings: Settings,
+    written: Mapping[BucketKind, Plan],
+    *,
+    created: float | None,
+    from_gateway: bool,
 ) -> None:
-    """Store the history entry of a finished restore. Raises BackupError."""
-    restored = " and ".join(name for kind, name in _BUCKET_NAMES.items() if kind in plan.writes)
-    if sources.backup is not None:
-        subject = f"{restored} from the backup of {rfc3339(sources.backup.created)[:19]}Z"
-    elif sources.from_gateway:
+    """Store the history entry of a restore. `created` is its backup's time. Raises BackupError."""
+    restored = " and ".join(name for kind, name in _BUCKET_NAMES.items() if kind in written)
+    if created is not None:
+        subject = f"{restored} from the backup of {rfc3339(created)[:19]}Z"
+    elif from_gateway:
         subject = f"{restored} from a gateway's copy"
     else:
         subject = f"{restored} without any records"
-    apps: set[str] = set()
     counts = None
-    if (state := plan.writes.get(BucketKind.STATE)) is not None:
-        records = state.changes
-        counts = {
-            "added": len(records.add),
-            "overwritten": len(records.overwrite),
-            "deleted": len(records.delete),
-        }
-        with suppress(ValueError):  # a damaged bucket can have any key
-            entries = (*records.overwrite, *records.delete, *records.add)
-            apps = apps_of_keys(entry.key for entry in entries)
+    if (state := written.get(BucketKind.STATE)) and state.counts:
+        counts = dict(zip(("added", "overwritten", "deleted"), state.counts, strict=True))
     change = ReportedChange(
         gateway=settings.gateway,
         cluster=settings.cluster,
@@ -54,8 +49,8 @@ async def record_restore(
         subject=subject,
         summary=f"Restored {subject}",
         after=counts,
-        restores=sources.backup.created if sources.backup and state else None,
-        apps=tuple(sorted(apps)[:MAX_OWNERS]),
+        restores=created if state else None,
+        apps=state.apps if state else (),
     )
     if await client.info(BucketKind.USAGE) is None:
         bucket = await client.info(BucketKind.STATE)

@@ -1,9 +1,13 @@
 """Decides what `smartgw backup restore` writes, and why it needs `--force`. Does no I/O."""
 
-from collections.abc import Mapping, Set
+from collections.abc import Set
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from enum import Enum, auto
+from enum import IntEnum, auto
+from typing import NamedTuple
 
+from smartgw.control.health.changes import MAX_OWNERS
+from smartgw.features.apps.queries import apps_of_keys
 from smartgw.features.changes.backup.archive import Backup, BackupError, BucketSnapshot, Records
 from smartgw.features.changes.backup.client import DamagedBucket, without_deletions
 from smartgw.features.changes.backup.kept import with_access_kept_closed
@@ -66,8 +70,7 @@ class Sources:
     """Everything that a plan is made from.
 
     Attributes:
-        targets: The selected buckets, in the order in which they are written.
-        backup: The backup file as it was created, if one is restored.
+        backup: The bucket as it is in the backup file, if one is restored.
         from_gateway: Whether the sources are this gateway's copies.
         served: The state that this gateway serves, which is its own copy if the bucket is lost.
         remnants: The readable entries of a damaged or incomplete state, including deletions, or
@@ -77,7 +80,7 @@ class Sources:
         reused_names: The tenants that were deleted after the backup, and whose names are in use.
     """
 
-    targets: Mapping[BucketKind, Target]
+    target: Target
     backup: Backup | None
     from_gateway: bool
     served: BucketSnapshot
@@ -86,8 +89,8 @@ class Sources:
     reused_names: Set[str] = frozenset()
 
 
-class ForceReason(Enum):
-    """What a restore would destroy or expose."""
+class ForceReason(IntEnum):
+    """What a restore would destroy or expose, starting with the most specific reason."""
 
     CHANGES_ONLY_ON_GATEWAY = auto()
     CHANGES_ONLY_IN_BUCKET = auto()
@@ -97,29 +100,35 @@ class ForceReason(Enum):
 
 @dataclass(frozen=True, slots=True)
 class BucketWrite:
-    """How one bucket is restored.
+    """How a bucket is restored.
 
     Attributes:
         keep_later: Whether a repair keeps the bucket's writes after the source's revision.
+        live_replicas: The replica count of the bucket, or None if it does not exist.
     """
 
     source: BucketSnapshot
-    changes: RecordChanges
+    is_repair: bool
     keep_later: bool
-    changes_live_data: bool
+    live_replicas: int | None
 
-    @property
-    def additions(self) -> int:
-        """The number of records to add."""
-        return len(self.changes.add) + len(self.source.streamed_keys)
+
+class Counts(NamedTuple):
+    """The number of records that a restore changes."""
+
+    add: int
+    overwrite: int
+    delete: int
 
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """What a restore writes, and what the operator must know beforehand.
+    """What a restore writes to a bucket, and what the operator must know beforehand.
 
     Attributes:
-        writes: The buckets that have a source and are not up to date, in order.
+        write: The only part of a plan that holds records, so it is dropped while it is not needed.
+        counts: None if the bucket has no source or is up to date.
+        apps: Some of the apps whose records change.
         only_on_gateway: The number of changes since the backup that only the gateways have.
         only_in_bucket: The number of changes that this gateway lacks and the restore discards.
         has_namesakes: Whether a tenant receives apps or credentials of a deleted one.
@@ -127,7 +136,11 @@ class Plan:
         error: Why the restore is impossible even with `--force`. The plan is then incomplete.
     """
 
-    writes: Mapping[BucketKind, BucketWrite]
+    has_source: bool
+    write: BucketWrite | None = None
+    counts: Counts | None = None
+    changes_live_data: bool = False
+    apps: tuple[str, ...] = ()
     only_on_gateway: int = 0
     only_in_bucket: int = 0
     has_namesakes: bool = False
@@ -137,50 +150,68 @@ class Plan:
     error: BackupError | None = None
 
     @property
-    def in_use(self) -> list[BucketKind]:
-        """The buckets whose live data the restore changes."""
-        return [kind for kind, write in self.writes.items() if write.changes_live_data]
-
-    @property
     def force_reasons(self) -> list[ForceReason]:
         """The reasons why the restore needs `--force`, starting with the most specific one."""
         applies = {
             ForceReason.CHANGES_ONLY_ON_GATEWAY: self.only_on_gateway > 0,
             ForceReason.CHANGES_ONLY_IN_BUCKET: self.only_in_bucket > 0,
             ForceReason.NAMESAKE: self.has_namesakes,
-            ForceReason.LIVE_DATA: bool(self.in_use),
+            ForceReason.LIVE_DATA: self.changes_live_data,
         }
         return [reason for reason in ForceReason if applies[reason]]
 
 
 def make_plan(sources: Sources, now: float) -> Plan:
-    """Plan a restore at the Unix time `now`."""
+    """Plan the restore of a bucket at the Unix time `now`."""
+    target, source = sources.target, sources.target.source
+    if source is None:
+        return Plan(has_source=False)
+    is_state = target.kind is BucketKind.STATE
     kept: list[Kept] = []
-    state = sources.targets.get(BucketKind.STATE)
-    if state and state.source and sources.backup is not None and not sources.may_reopen:
-        source, kept = with_access_kept_closed(state.source, _newest_state(sources), now)
+    if is_state and sources.backup is not None and not sources.may_reopen:
+        source, kept = with_access_kept_closed(source, _newest_state(sources), now)
         earlier = sources.backup.state
         kept = [with_namesake_warning(item, earlier, sources.reused_names) for item in kept]
-        targets = {**sources.targets, BucketKind.STATE: replace(state, source=source)}
-        sources = replace(sources, targets=targets)
-    writes = {
-        kind: write
-        for kind, target in sources.targets.items()
-        if (write := _plan_bucket(target, from_gateway=sources.from_gateway))
-    }
-    if BucketKind.STATE not in writes:
-        return Plan(writes, kept=kept)
-    plan = Plan(writes, kept=kept, only_on_gateway=_changes_only_on_gateway(sources))
+    if target.is_repair:
+        changes = RecordChanges(add=[*source.records.values()], overwrite=[], delete=[])
+    else:
+        changes = plan_restore(target.kind, source.records, target.data.records)
+    if changes.is_empty and not source.streamed_keys and not target.needs_restore:
+        return Plan(has_source=True, kept=kept)
+    write = BucketWrite(
+        source,
+        is_repair=target.is_repair,
+        keep_later=sources.from_gateway and _can_keep_later(target),
+        live_replicas=None if target.live is None else target.live.replicas,
+    )
+    additions = len(changes.add) + len(source.streamed_keys)
+    plan = Plan(
+        has_source=True,
+        write=write,
+        counts=Counts(additions, len(changes.overwrite), len(changes.delete)),
+        changes_live_data=not target.is_repair and needs_force(target.kind, changes, target.live),
+        kept=kept,
+    )
+    if not is_state:
+        return plan
+    plan = replace(plan, apps=_apps_of(changes), only_on_gateway=_changes_only_on_gateway(sources))
     try:
-        return _with_state_reviewed(plan, sources, now)
+        return _with_state_reviewed(plan, write, changes, sources, now)
     except BackupError as error:
         return replace(plan, error=error)
+
+
+def _apps_of(changes: RecordChanges) -> tuple[str, ...]:
+    entries = (*changes.overwrite, *changes.delete, *changes.add)
+    with suppress(ValueError):  # a damaged bucket can have any key
+        return tuple(sorted(apps_of_keys(entry.key for entry in entries))[:MAX_OWNERS])
+    return ()
 
 
 def _newest_state(sources: Sources) -> BucketSnapshot:
     """Return the served state, with the later changes that remain in a damaged bucket."""
     served = sources.served
-    live = sources.targets[BucketKind.STATE].live
+    live = sources.target.live
     # What an interrupted restore has written is later, but not newer.
     if isinstance(sources.remnants, BackupError) or not served.records or is_confirmed(live):
         return served
@@ -191,25 +222,6 @@ def _newest_state(sources: Sources) -> BucketSnapshot:
         if BucketKind.STATE.is_data(key) and entry.time > last_write
     }
     return replace(served, records=without_deletions({**served.records, **later}))
-
-
-def _plan_bucket(target: Target, *, from_gateway: bool) -> BucketWrite | None:
-    """Return how to restore a bucket, or None if it has no source or is up to date."""
-    if target.source is None:
-        return None
-    kind, current = target.kind, target.data.records
-    if target.is_repair:
-        changes = RecordChanges(add=[*target.source.records.values()], overwrite=[], delete=[])
-    else:
-        changes = plan_restore(kind, target.source.records, current)
-    if changes.is_empty and not target.source.streamed_keys and not target.needs_restore:
-        return None
-    return BucketWrite(
-        source=target.source,
-        changes=changes,
-        keep_later=from_gateway and _can_keep_later(target),
-        changes_live_data=not target.is_repair and needs_force(kind, changes, target.live),
-    )
 
 
 def _can_keep_later(target: Target) -> bool:
@@ -223,18 +235,19 @@ def _can_keep_later(target: Target) -> bool:
 
 def _changes_only_on_gateway(sources: Sources) -> int:
     """Count the changes made since a backup that exist only in this gateway's state copy."""
-    state = sources.targets[BucketKind.STATE]
+    state = sources.target
     if sources.backup is None or is_confirmed(state.live) or not state.needs_restore:
         return 0
     return newer_changes(sources.backup.buckets[BucketKind.STATE], sources.served)
 
 
-def _with_state_reviewed(plan: Plan, sources: Sources, now: float) -> Plan:
+def _with_state_reviewed(
+    plan: Plan, write: BucketWrite, changes: RecordChanges, sources: Sources, now: float
+) -> Plan:
     """Add what restoring the state discards, revives and exposes. Raises BackupError."""
-    write = plan.writes[BucketKind.STATE]
     source = write.source
     served = sources.served.records
-    live = sources.targets[BucketKind.STATE].data
+    live = sources.target.data
     check_keeps_newer_records(source.records, live.records)
     if isinstance(sources.remnants, BackupError):
         raise sources.remnants
@@ -245,14 +258,14 @@ def _with_state_reviewed(plan: Plan, sources: Sources, now: float) -> Plan:
         source = with_lasting_changes(source, served)
         source = with_membership_of(source, without_deletions({**source.records, **discarded}))
     review = review_restore(source.records, served)
-    written = (*write.changes.add, *write.changes.overwrite)
+    written = (*changes.add, *changes.overwrite)
     namesakes = [*namesake_effects(written, sources.reused_names)]
     for effect in namesakes:
         review.by_cause.setdefault(effect.key, []).append(effect)
     return replace(
         plan,
         has_namesakes=bool(namesakes),
-        writes={**plan.writes, BucketKind.STATE: replace(write, source=source)},
+        write=replace(write, source=source),
         only_in_bucket=len(discarded),
         revived=revived_credentials(source.records, served, now),
         review=review,

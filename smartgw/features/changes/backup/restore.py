@@ -40,6 +40,7 @@ from smartgw.routing.app_config import AppState
 from smartgw.state import jetstream
 from smartgw.state.buckets import LOST_KEY, RESTORE_KEY, BucketKind
 from smartgw.state.config_state import ConfigState, Draft, KeyValueEntry, links_at
+from smartgw.state.credentials import credential_of
 from smartgw.state.effects import Effect
 from smartgw.state.kinds import (
     UnreadableRecord,
@@ -94,7 +95,8 @@ def review_restore(restored: Records, current: Records) -> Review:
     writes = [*(replace(entry, value=None) for entry in plan.delete), *plan.overwrite, *plan.add]
     before = state_of(current if writes else {})
     after = with_writes(before, writes)
-    return Review(by_cause={entry.key: [*_effects(before, after, entry.key)] for entry in writes})
+    effects = ((entry.key, [*_effects(before, after, entry.key)]) for entry in writes)
+    return Review(by_cause={key: found for key, found in effects if found})
 
 
 def _effects(before: ConfigState, after: ConfigState, key: str) -> Iterator[Effect]:
@@ -108,6 +110,8 @@ def _effects(before: ConfigState, after: ConfigState, key: str) -> Iterator[Effe
     match old, new:
         case App() as app, None:
             yield Effect(key, "removed", f"app {app.app_id} is deleted")
+        case _, None if credential_of(old) is not None:
+            yield Effect(key, "revoked", f"{describe_key(key)} is deleted")
         case App(state=AppState.SUSPENDED | AppState.RETIRED) as app, App(state=AppState.ACTIVE):
             yield Effect(key, "exposed", f"app {app.app_id} is no longer {app.state}")
         case Tenant(suspended=True) as tenant, None | Tenant(suspended=False):
@@ -407,7 +411,7 @@ async def restore_bucket(
     # A gateway's write may have been in flight when the marker was set, so repeat until the bucket
     # matches.
     for attempt in range(_ATTEMPTS):
-        live = await client.read(kind)
+        live = await client.read(kind, known=snapshot.records)
         if live is None:
             raise BackupError(f"the bucket {name} was deleted during the restore")
         owner = live.records.get(RESTORE_KEY)

@@ -60,10 +60,10 @@ class Installation:
         self.settings = settings
 
     async def plan(self, file: BackupFile) -> BucketWrite | None:
-        request = RestoreRequest(file.read(), False, ["usage"], (), True, None)
-        return make_plan(await choose_sources(self.client, self.settings, request), 2.0).writes.get(
-            USAGE
-        )
+        request = RestoreRequest(file, False, (), True, None)
+        return make_plan(
+            await choose_sources(self.client, self.settings, request, USAGE), 2.0
+        ).write
 
     async def restore(self, path: Path) -> int:
         """Return the number of records that were added."""
@@ -72,7 +72,7 @@ class Installation:
             if (write := await self.plan(file)) is None:
                 return 0
             await restore_bucket(self.client, USAGE, write.source, 1, read_streamed=file.usage)
-            return write.additions
+            return len(write.source.streamed_keys)
 
     async def listed(self) -> Backup:
         return Backup(2.0, {USAGE: data_of(USAGE, await self.client.read(USAGE))})

@@ -56,7 +56,7 @@ def test_an_app_that_has_not_moved_keeps_its_owner_over_another_tenants() -> Non
 def test_a_restore_warns_if_the_last_owner_is_forgotten(tenant: str | None) -> None:
     current = stored(marker_for(replace(EAST, tenant=tenant, owner_epoch=3)))
     backup = with_lasting_changes(BucketSnapshot(revision=1, records=stored(EAST)), current)
-    effects = review_restore(backup.records, current).by_cause[key_of(EAST)]
+    effects = review_restore(backup.records, current).effects
     assert any("apps move shop" in effect.message for effect in effects) == (tenant == "rival")
 
 

@@ -336,9 +336,9 @@ def lack_plugin(older, newest):
 def restore(older, newest):
     file, live = snapshot(older), snapshot(newest, start=100)
     kind = BucketKind.STATE
-    targets = {kind: Target(kind, live, source=file)}
-    plan = make_plan(Sources(targets, Backup(0.0, {kind: file}), False, live, {}), now=200.0)
-    return state_of((plan.writes[kind].source if plan.writes else live).records), plan.kept
+    target = Target(kind, live, source=file)
+    plan = make_plan(Sources(target, Backup(0.0, {kind: file}), False, live, {}), now=200.0)
+    return state_of((plan.write.source if plan.write else live).records), plan.kept
 
 
 @pytest.fixture(params=["short", pytest.param("full", marks=pytest.mark.extended)])

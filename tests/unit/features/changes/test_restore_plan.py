@@ -8,6 +8,7 @@ from smartgw.features.apps.records import App
 from smartgw.features.changes.backup.archive import Backup, BackupError, BucketSnapshot
 from smartgw.features.changes.backup.client import DamagedBucket
 from smartgw.features.changes.backup.plan import ForceReason, Sources, Target, make_plan
+from smartgw.features.credentials.tokens.records import ApiToken
 from smartgw.features.kinds import load_kinds
 from smartgw.state.buckets import RESTORE_KEY, BucketKind
 from smartgw.state.config_state import KeyValueEntry
@@ -40,14 +41,14 @@ TWO = apps("shop", "wiki")
 
 def from_file(file: BucketSnapshot, live: BucketSnapshot | None, served: BucketSnapshot) -> Sources:
     backup = Backup(0.0, {STATE: file})
-    targets = {STATE: Target(STATE, live, source=file)}
-    return Sources(targets, backup, from_gateway=False, served=served, remnants={})
+    target = Target(STATE, live, source=file)
+    return Sources(target, backup, from_gateway=False, served=served, remnants={})
 
 
 def repair(copy: BucketSnapshot, readable: BucketSnapshot, *, is_forked: bool) -> Sources:
     damage = DamagedBucket("state", readable.records, is_forked=is_forked)
-    targets = {STATE: Target(STATE, BucketSnapshot({}), damage, copy, is_repair=True)}
-    return Sources(targets, None, from_gateway=True, served=copy, remnants=readable.records)
+    target = Target(STATE, BucketSnapshot({}), damage, copy, is_repair=True)
+    return Sources(target, None, from_gateway=True, served=copy, remnants=readable.records)
 
 
 # The sources, the numbers of records to add and to delete, and the reasons for --force.
@@ -77,8 +78,7 @@ CASES: dict[str, tuple[Sources, tuple[int, int] | None, list[ForceReason]]] = {
 def test_the_plan_lists_its_writes_and_its_reasons_for_force(case: str) -> None:
     sources, counts, reasons = CASES[case]
     plan = make_plan(sources, now=100.0)
-    write = plan.writes.get(STATE)
-    assert (write and (len(write.changes.add), len(write.changes.delete))) == counts
+    assert (plan.counts and (plan.counts.add, plan.counts.delete)) == counts
     assert plan.force_reasons == reasons
     assert plan.error is None
 
@@ -87,3 +87,11 @@ def test_a_state_that_cannot_be_reviewed_is_not_restored() -> None:
     error = BackupError("cannot read the bucket")
     sources = replace(from_file(ONE, interrupted(b'{"from_gateway":true}'), ONE), remnants=error)
     assert make_plan(sources, now=100.0).error is error
+
+
+def test_the_plan_names_a_token_that_it_deletes() -> None:
+    token = ApiToken(id="t", name="ci", digest="0" * 64)
+    entry = KeyValueEntry(token.key, encode(token), 2, 2.0)
+    live = BucketSnapshot({**ONE.records, token.key: entry}, 2)
+    plan = make_plan(from_file(ONE, live, live), now=100.0)
+    assert [effect.message for effect in plan.review.effects] == ["API token ci is deleted"]
