@@ -29,7 +29,6 @@ from smartgw.base.os.saved_value import SavedValue
 from smartgw.state import jetstream
 from smartgw.state.buckets import RESTORE_KEY, BucketKind
 from smartgw.state.config_state import KeyValueEntry
-from smartgw.state.disk_cache import yielding_gil
 from smartgw.state.jetstream import Bucket, JetStreamError
 from smartgw.state.keyvalue import KeyValue, NatsRequester
 from smartgw_hosts.nats_client.client import NatsUnavailable
@@ -282,16 +281,16 @@ class BucketComparison:
 
 
 def _by_revision(revisions: Iterable[tuple[str, int]]) -> list[tuple[str, int]]:
-    return sorted(yielding_gil(revisions), key=itemgetter(1))
+    return sorted(revisions, key=itemgetter(1))
 
 
 def _difference(
     revisions: Iterable[tuple[str, int]], keys: Iterable[str], up_to: int
 ) -> tuple[int, set[str]]:
     """Return how many records up to a revision are not in `keys`, and the keys without a record."""
-    extra = set(yielding_gil(keys))
+    extra = set(keys)
     missing = 0
-    for key, revision in yielding_gil(revisions):
+    for key, revision in revisions:
         missing += key not in extra and revision <= up_to
         extra.discard(key)
     return missing, extra

@@ -441,11 +441,6 @@ class Draft:
         if old is not None and full_sync.was_deleted(key, old):
             self.set_entry(key, None)
 
-    @property
-    def replaced(self) -> list[object]:
-        """The old map nodes that the next state no longer shares. See `MapBuilder`."""
-        return [*self._records.replaced, *self._claims.replaced]
-
     def build(self, revision: int, bucket: str) -> tuple[ConfigState, StateDiff]:
         """Return the new state and its diff from the base. The draft must not be used afterward."""
         state = ConfigState(

@@ -6,8 +6,7 @@ the unversioned records. Each later entry holds the records that changed.
 """
 
 import logging
-import time
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -62,7 +61,6 @@ _BUNDLE_PER_JOURNAL: Final = 4
 _SIGNATURE_COST_BYTES: Final = 1_000
 """Verifying an entry at a restart takes as long as loading this many bytes of records."""
 _DIGEST_MODULUS: Final = 16 ** len(ConfigState().digest)
-_YIELD_EVERY: Final = 64
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,16 +79,8 @@ def bundle_of(state: ConfigState, scope: BundleScope, now: float, identity: Iden
     """Serialize and sign a state as a bundle. Call this from a thread."""
     checksums = state.checksums
     head = BundleHead(scope, max(state.generation, 1), now, checksums.header_fields())
-    values = ((key, bundle_value(state.records.get(key))) for key in yielding_gil(checksums))
+    values = ((key, bundle_value(state.records.get(key))) for key in checksums)
     return write_bundle(head, values, identity)
-
-
-def yielding_gil[T](items: Iterable[T]) -> Iterator[T]:
-    """Iterate in a worker thread, periodically releasing the GIL for the event loop."""
-    for number, item in enumerate(items, 1):
-        yield item
-        if number % _YIELD_EVERY == 0:
-            time.sleep(0)
 
 
 def _entry(
@@ -115,7 +105,7 @@ def _entry(
     if state.restored_at:
         head["restored_at"] = repr(state.restored_at)
     return JOURNAL_ENTRY_FORMAT.seal(
-        write_lines(head, ((key, line(key)) for key in yielding_gil(keys))), identity
+        write_lines(head, ((key, line(key)) for key in keys)), identity
     )
 
 
@@ -145,11 +135,11 @@ def read(
         draft.restored_at = journal.restored_at
         with _refusing_malformed():
             # Records of one kind are decoded faster together, because they share code and data.
-            for key in yielding_gil(sorted(journal.lines)):
+            for key in sorted(journal.lines):
                 draft.set_entry(key, _record(key, journal.lines[key], bundle.values))
         state, diff = draft.build(journal.revision, journal.bucket)
     else:
-        for name, value in yielding_gil(bundle.values.items()):
+        for name, value in bundle.values.items():
             draft.set_entry(name, parse_bundle_value(name, value or b"", 0, bundle.head.time))
         state, diff = draft.build(bundle.head.generation, "")
     saved_at = (journal or bundle.head).time

@@ -39,9 +39,6 @@ Otherwise, faster writes could starve a batch that requires the bucket to be unc
 """
 PAUSE_TIMEOUT: Final = 2.0
 
-SCAN_BATCH_SIZE, SCAN_PAUSE_SECONDS = 256, 0.001
-"""The number of records to scan in one step, and the seconds to yield between steps."""
-
 type OnChange = Callable[[ConfigState, StateDiff], None]
 _log = logging.getLogger(__name__)
 
@@ -208,12 +205,8 @@ class StateCache:
             self._flush_in(0)
 
     async def end_sync(self, full_sync: FullSync) -> None:
-        missed = []
-        for number, (key, stored) in enumerate(self.state.records.items(), 1):
-            if full_sync.was_deleted(key, stored):
-                missed.append(key)
-            if number % SCAN_BATCH_SIZE == 0:
-                await asyncio.sleep(SCAN_PAUSE_SECONDS)
+        records = self.state.records.items()
+        missed = [key for key, stored in records if full_sync.was_deleted(key, stored)]
         if self._draft is None:
             self._draft = Draft(self.state)
         for key in missed:
@@ -228,7 +221,6 @@ class StateCache:
         self._draft.restored_at = self._restored_at
         self._full_sync = None
         self._flush()
-        memory.free_incrementally(full_sync.seen)
 
     def abort_sync(self) -> None:
         if self.replaced:
@@ -296,7 +288,6 @@ class StateCache:
         draft = self._draft
         self._draft = None
         self._partial = False
-        memory.free_incrementally(draft.replaced)
         before = self.state
         self.state, diff = draft.build(self._revision, self._bucket)
         is_restored = self.state.restored_at != before.restored_at

@@ -20,7 +20,6 @@ from smartgw.state import jetstream
 from smartgw.state.buckets import RESTORE_KEY, BucketKind
 from smartgw.state.comparison import BucketComparison, LocalCopy
 from smartgw.state.config_state import FullSync, KeyValueEntry
-from smartgw.state.disk_cache import yielding_gil
 from smartgw.state.interface import PastWrite
 from smartgw.state.jetstream import Bucket, IncompatibleBucket, JetStreamError
 from smartgw.state.keyvalue import (
@@ -545,7 +544,7 @@ class BucketFollower:
         if latest is None:
             # While a bucket is lost or being restored, every attempt to read it gets here.
             if self._latest_record[0] != check.copy.digest:
-                keys = yielding_gil(check.copy.records)
+                keys = check.copy.records
                 found = await asyncio.to_thread(check.latest_record, keys)
                 self._latest_record = check.copy.digest, found
             latest = self._latest_record[1]
@@ -576,7 +575,7 @@ class BucketFollower:
 
     async def _finish_check(self, check: LossCheck, full_sync: FullSync, revision: int) -> None:
         """Raise WatchInterrupted unless the sink may apply a read that ended at `revision`."""
-        keys = yielding_gil(check.copy.records)
+        keys = check.copy.records
         missing = await asyncio.to_thread(check.missing_keys, keys, full_sync.seen, revision)
         check.record_missing(missing - full_sync.seen)
         verdict = check.verdict()

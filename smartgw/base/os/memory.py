@@ -158,16 +158,14 @@ class RebuildFreezer:
         freeze_heap()
 
 
-def free_incrementally(objects: list[object] | set[str]) -> None:
+def free_incrementally(objects: list[object]) -> None:
     """Free objects incrementally, because freeing a large table at once blocks the event loop."""
     if len(objects) > _FREE_BATCH_SIZE:
         asyncio.get_running_loop().call_later(_FREE_PAUSE_SECONDS, _free_batch, objects)
 
 
-def _free_batch(objects: list[object] | set[str]) -> None:
-    # List items are table shards with hundreds of entries each, while set items are single names.
-    batch_size = _FREE_BATCH_SIZE if isinstance(objects, list) else 50 * _FREE_BATCH_SIZE
-    for _ in range(min(batch_size, len(objects))):
+def _free_batch(objects: list[object]) -> None:
+    for _ in range(min(_FREE_BATCH_SIZE, len(objects))):
         objects.pop()
     if objects:
         asyncio.get_running_loop().call_later(_FREE_PAUSE_SECONDS, _free_batch, objects)

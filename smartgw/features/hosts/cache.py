@@ -123,8 +123,6 @@ REFRESH_INTERVAL: Final = 60.0
 """Seconds after which an unchanged snapshot is rewritten, to keep its timestamp current."""
 VERIFICATION_TIMEOUT: Final = 10.0
 """Maximum seconds that startup waits for all restored hosts to be verified."""
-HOSTS_PER_BATCH: Final = 64
-"""Number of hosts to encode before releasing the GIL to the event loop."""
 
 
 class HostsFolder(StateFolder):
@@ -286,13 +284,11 @@ class HostSnapshotWriter(SnapshotWriter[HostSnapshot]):
 
     def _encode(self, records: Sequence[HostRecord]) -> list[str]:
         before, self._encoded = self._encoded, {}
-        for number, record in enumerate(records):
+        for record in records:
             cached = before.get(record.host_id)
             if cached is None or cached[0] is not record:
                 cached = record, encode_host(self._known(record))
             self._encoded[record.host_id] = cached
-            if number % HOSTS_PER_BATCH == HOSTS_PER_BATCH - 1:
-                time.sleep(0)
         return [text for _, text in self._encoded.values()]
 
     def _known(self, record: HostRecord) -> KnownHost:

@@ -42,7 +42,6 @@ from smartgw.state.disk.bundle import (
     Checksums,
     write_bundle,
 )
-from smartgw.state.disk_cache import yielding_gil
 from smartgw.state.kinds import encode, key_of, kind_at, kind_of
 from smartgw.state.settings import SETTINGS_KEY, SharedSettings
 from smartgw_hosts.protocol.enrollment import Enrollment, allows
@@ -274,7 +273,7 @@ class _GatewaySession:
             head = BundleHead(
                 self.scope, desired.generation, time.time(), checksums.header_fields()
             )
-            keys = yielding_gil(checksums if base is None else checksums.differing_keys(base))
+            keys = checksums if base is None else checksums.differing_keys(base)
             file_format = BUNDLE if base is None else DELTA_FORMAT
             return write_bundle(
                 head, ((key, values.get(key)) for key in keys), identity, file_format

@@ -30,7 +30,6 @@ from smartgw.features.certificates.remote.ownership import tenant_of_name, tenan
 from smartgw.features.credentials.tokens.records import ApiToken, TokenRole, tokens_in
 from smartgw.state.config_state import ConfigState
 from smartgw.state.disk.bundle import VERSION_DIGITS
-from smartgw.state.disk_cache import yielding_gil
 from smartgw_certs.checks import peek
 from smartgw_certs.pending import PendingOrder
 from smartgw_hosts.protocol.identity import PublicKey
@@ -239,7 +238,7 @@ def _scan(
     scan = _Scan()
     with contextlib.closing(RecordReader(path)) as records:
         revisions = records.all_revisions()
-        for key in yielding_gil(revisions):
+        for key in revisions:
             if not key.startswith(f"{CERTIFICATES}."):
                 continue
             name = hostname_from_key(key)
