@@ -8,7 +8,7 @@ import asyncio
 from collections.abc import Callable, Iterable, Iterator, Set
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from itertools import groupby
+from itertools import batched, groupby
 from typing import Final
 
 from smartgw.control.tenants.records import Tenant
@@ -57,15 +57,26 @@ _FROM_GATEWAY: Final = b'{"from_gateway":true}'
 _ATTEMPTS: Final = 5
 _MAX_SINGLE_ADDITIONS: Final = 1_000
 """More would take seconds, so they are written in batches."""
+_ENTRIES_PER_DRAFT: Final = 5_000
 _RETRY_SECONDS: Final = 0.5
 
 
 def state_of(records: Records) -> ConfigState:
     """Decode the entries of the shared state."""
-    draft = Draft(ConfigState())
-    for entry in records.values():
-        draft.apply_entry(entry)
-    return draft.build(max((entry.revision for entry in records.values()), default=0), "")[0]
+    revision = max((entry.revision for entry in records.values()), default=0)
+    return _with_entries(ConfigState(), records.values(), revision)
+
+
+def _with_entries(
+    state: ConfigState, entries: Iterable[KeyValueEntry], revision: int
+) -> ConfigState:
+    # A draft also lists all of its changes, so a single one would take much more memory.
+    for batch in batched(entries, _ENTRIES_PER_DRAFT, strict=False):
+        draft = Draft(state)
+        for entry in batch:
+            draft.apply_entry(entry)
+        state = draft.build(revision, "")[0]
+    return state
 
 
 def differences(current: Records, wanted: Records) -> Records:
@@ -82,11 +93,9 @@ def differences(current: Records, wanted: Records) -> Records:
 
 def with_writes(state: ConfigState, writes: Iterable[KeyValueEntry]) -> ConfigState:
     """Return a state after writes of any age, which shares its other records with `state`."""
-    draft = Draft(state)
-    for entry in writes:
-        # A draft ignores entries that are older than those it has.
-        draft.apply_entry(replace(entry, revision=state.revision + 1 + entry.revision))
-    return draft.build(state.revision, "")[0]
+    # A draft ignores entries that are older than those it has.
+    later = (replace(entry, revision=state.revision + 1 + entry.revision) for entry in writes)
+    return _with_entries(state, later, state.revision)
 
 
 def review_restore(restored: Records, current: Records) -> Review:
@@ -478,13 +487,13 @@ async def _apply(
         headers = jetstream.put_headers(jetstream.DELETION, history(entry.key))
         await client.put(kind, entry.key, b"", headers)
 
-    batched: set[str] = set()
+    in_batches: set[str] = set()
     if len(plan.add) > _MAX_SINGLE_ADDITIONS and (bucket := await client.info(kind)):
-        batched = {entry.key for entry in plan.add if bucket.atomic}
+        in_batches = {entry.key for entry in plan.add if bucket.atomic}
     await for_each(delete, plan.delete)
     # The order of revisions decides which of two apps gets a contested name.
     ordered = sorted([*plan.add, *plan.overwrite], key=lambda entry: entry.revision)
-    for is_batched, entries in groupby(ordered, key=lambda entry: entry.key in batched):
+    for is_batched, entries in groupby(ordered, key=lambda entry: entry.key in in_batches):
         if is_batched:
             for batch in batches(map(_addition, entries)):
                 await client.put_batch(kind, batch)
