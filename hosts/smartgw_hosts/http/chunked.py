@@ -4,6 +4,7 @@ import sys
 from typing import NoReturn
 
 from smartgw_hosts.http.heads import is_valid_prefix, only_extends_line
+from smartgw_hosts.http.slicing import slice_of
 from smartgw_hosts.http.syntax import LINE_BYTES, HeadLimits, MessageRefused, is_token
 
 _HEX_BYTES = b"0123456789abcdefABCDEF"
@@ -86,7 +87,7 @@ class ChunkedBody:
             if state == _DATA:
                 end = i + self._remaining
                 if end > size:
-                    payload.append(data[i:])
+                    payload.append(slice_of(data, i, size))
                     self._remaining = end - size
                     i = size
                     break

@@ -29,6 +29,7 @@ from smartgw_hosts.http.heads import (
 )
 from smartgw_hosts.http.reader import SizedReader
 from smartgw_hosts.http.relay import reset
+from smartgw_hosts.http.slicing import slice_of
 from smartgw_hosts.http.syntax import repair_headers
 from smartgw_hosts.http.tls import TlsLayer
 from smartgw_hosts.http.writer import UNBUFFERED, unread
@@ -84,8 +85,8 @@ class CountedBody:
     def feed_batch(self, data: bytes, start: int = 0) -> tuple[bytes, int]:
         """Return the payload from `start`, and the index after it."""
         if self._remaining == UNTIL_CLOSE:
-            return data[start:], len(data)
-        payload = data[start : start + self._remaining]
+            return slice_of(data, start, len(data)), len(data)
+        payload = slice_of(data, start, start + self._remaining)
         self._remaining -= len(payload)
         self.done = self._remaining == 0
         return payload, start + len(payload)
@@ -359,8 +360,8 @@ class AppConnection(asyncio.Protocol):
                 self.transport.abort()
             return
         self._received_data = True
-        # Concatenating also converts the bytearray of the default event loop on Windows.
-        self._input = self._input[self._offset :] + data
+        # The default event loop on Windows passes a bytearray.
+        self._input = self._input[self._offset :] + data if self._input else bytes(data)
         self._offset = 0
         if not self._read_scheduled:
             self._read()

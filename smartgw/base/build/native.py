@@ -69,6 +69,7 @@ MODULES = (
     "smartgw.transport.http2_frames",
     "smartgw_hosts.http.buffer_budget",
     "smartgw_hosts.http.reader",
+    "smartgw_hosts.http.slicing",
     "smartgw_hosts.http.http2_scheduler",
     "smartgw_hosts.http.http2_session",
     "smartgw.transport.upstream.http2_client",

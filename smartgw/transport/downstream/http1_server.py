@@ -55,6 +55,7 @@ from smartgw_hosts.http.heads import (
     only_extends_line,
     parse_request,
 )
+from smartgw_hosts.http.slicing import slice_of
 from smartgw_hosts.http.tls import TlsLayer
 from smartgw_hosts.http.writer import JOIN_LIMIT, BufferedWriter
 from smartgw_hosts.system import use_bbr_if_distant
@@ -563,7 +564,7 @@ class Http1Downstream(TimedDownstream, asyncio.Protocol):
             done = decoder.done
             trailers = decoder.trailers
         else:  # `_body_left` bytes of the Content-Length are still to come
-            payload = data[: self._body_left] if len(data) > self._body_left else data
+            payload = slice_of(data, 0, self._body_left)
             self._body_left -= len(payload)
             end = len(payload)
             done = self._body_left == 0

@@ -49,6 +49,7 @@ from smartgw_hosts.http.http2_session import (
     SessionStream,
     StreamTransport,
 )
+from smartgw_hosts.http.slicing import slice_of
 from smartgw_hosts.http.tls import TlsLayer
 from smartgw_hosts.http.writer import BufferedWriter
 from smartgw_hosts.tunnel.windows import GrowingWindow
@@ -196,7 +197,7 @@ class Http2Connection(Http2ServerSession["Http2Stream"]):
         if frames.incomplete != head_deadline_is_set:
             self._set_head_deadline(incomplete=frames.incomplete)
         self._deferred_frames = data[size:]
-        super().data_received(data[:size])
+        super().data_received(slice_of(data, 0, size))
         if self._deferred_frames:
             self._await_turn()
 

@@ -20,6 +20,7 @@ from smartgw.transport.upstream.http2_client import (
 from smartgw_hosts.http import http2_library
 from smartgw_hosts.http.http2_scheduler import MIN_SEND_BYTES
 from smartgw_hosts.http.http2_session import CANCEL, NO_ERROR, SessionStream
+from smartgw_hosts.http.slicing import slice_of
 from smartgw_hosts.tunnel import inventory
 from smartgw_hosts.tunnel.link import Sending, SendMeter, read_report
 from smartgw_hosts.tunnel.windows import (
@@ -404,7 +405,7 @@ class TunnelHttp2Client(Http2Client):
         self._deferred_frames = b""
         self._progressed = False
         try:
-            self._process(data[:size])
+            self._process(slice_of(data, 0, size))
         except Exception:
             self.transport.abort()  # in a turn, the event loop would leave the tunnel paused
             raise
