@@ -225,7 +225,7 @@ async def _measure(direct: Target, proxies: list[Target], rounds: int) -> None:
 
 
 def _report(direct: Target, proxies: list[Target]) -> None:
-    """Print the table of docs/models/serve-models.md, and the spread of its figures."""
+    """Print the table of docs/operations/results.md, and the spread of its figures."""
     print(
         "| Proxy | CPU per non-streamed call | CPU per streamed call | Added time to first token |"
     )
