@@ -7,12 +7,14 @@ map with a million names takes microseconds to create.
 from collections.abc import Iterable, Iterator
 from itertools import compress
 from operator import is_not
-from typing import Final
+from typing import Any, Final
 
 _SHARDS: Final = 4093
 """With a million names, each shard holds 250 and takes 2 microseconds to copy. The count is prime
 so that the hashes within a shard still differ in their low bits.
 """
+_EMPTY_SHARD: Final[dict[Any, Any]] = {}
+"""Shared by all mappings. A dict that has been emptied keeps its table."""
 
 
 class PersistentMap[K, V]:
@@ -23,8 +25,7 @@ class PersistentMap[K, V]:
     def __init__(self, parts: list[dict[K, V]] | None = None, count: int = 0) -> None:
         """Create an empty mapping. Only `MapBuilder.done` passes `parts`."""
         if parts is None:
-            empty: dict[K, V] = {}
-            parts = [empty] * _SHARDS
+            parts = [_EMPTY_SHARD] * _SHARDS
         self._parts = parts
         self._count = count
 
@@ -116,7 +117,12 @@ class MapBuilder[K, V]:
         """Return the new mapping. Do not use the builder afterward."""
         if not self._copied:
             return self._base
-        return PersistentMap(self._parts, self._count)
+        for number in self._copied:
+            if not self._parts[number]:
+                self._parts[number] = _EMPTY_SHARD
+        self._copied = set()  # a later write must not reach a shared shard
+        self._base = PersistentMap(self._parts, self._count)
+        return self._base
 
     def _writable_shard(self, key: K) -> dict[K, V]:
         number = hash(key) % _SHARDS

@@ -49,6 +49,7 @@ class ExpiryFeature(Feature):
         expirer = self._expirer
         if expirer is None or startup.is_starting() or not self.context.heartbeat.reporting:
             return ()
+        expirer.release_memory()
         if expirer.has_work(now) and not self.tasks.running("expiry"):
             self.tasks.once(expirer.run(), name="expiry")
         if not expirer.overdue:

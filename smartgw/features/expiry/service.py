@@ -10,6 +10,7 @@ from typing import Final
 
 from pydantic import TypeAdapter, ValidationError
 
+from smartgw.base.os import memory
 from smartgw.base.permissions import UNRESTRICTED
 from smartgw.control.api.responses import ApiError
 from smartgw.control.context import Context
@@ -41,6 +42,7 @@ _UPTIME_KEY: Final = f"{BucketKind.USAGE.transient}.uptime"
 """Backups omit the key, so the time before a rebuild counts as a gap."""
 _BATCH_SIZE: Final = 50
 """Few enough that the answers about their visits are still true when the last one is deleted."""
+_REMOVALS_PER_TRIM: Final = 100
 _PAUSE_SECONDS: Final = 5.0
 _AUTHOR: Final = "expiry"
 _OUTDATED: Final = "its expires_at had passed before it was last restored or changed"
@@ -62,13 +64,22 @@ class Expirer:
         self._deletions = deletions
         self._schedule = Schedule()
         self._uptime = Uptime()
+        self._removed = 0
         self._next_tick = self._paused_until = 0.0
         """Monotonic times."""
 
     def note(self, state: ConfigState, key: str) -> None:
         """Schedule a record that has changed."""
         self.overdue.pop(key, None)
+        if key in self._schedule.times and key not in state.records:
+            self._removed += 1
         self._schedule.set(key, first_check(state.stored(key)))
+
+    def release_memory(self) -> None:
+        """Return what many removed records have freed, which the allocator would keep."""
+        if self._removed >= _REMOVALS_PER_TRIM:
+            self._removed = 0
+            memory.trim_heap()
 
     def has_work(self, now: float) -> bool:
         """Return whether to call `run` at a monotonic time."""

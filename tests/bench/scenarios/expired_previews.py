@@ -15,7 +15,8 @@ from tests.bench.proc import memory
 from tests.support.gateways.gateway import BASE_DOMAIN, wait_until
 from tests.support.gateways.tenant_gateways import Platform, run_platform
 
-_WARM_UP = 100
+_WARM_UP = 250
+"""Enough previews to fill the history of changes."""
 _SETTLING_SECONDS = 12
 """Long enough for the usage and the saved state to be written."""
 
@@ -56,7 +57,7 @@ def main(argv: list[str]) -> int:
     limits = {"service_requests": 1_000_000}
     with run_platform(hostnames=["api.test"], rate_limits=limits) as platform:
         platform.call_ok("PUT", "policies/team", {"plugins": [{"sign_in": sign_in}]})
-        _run_previews(platform, range(-_WARM_UP, 0))  # loads the code that previews use
+        _run_previews(platform, range(-_WARM_UP, 0))
         before = _sizes(platform)
         _run_previews(platform, range(count))
         after = _sizes(platform)

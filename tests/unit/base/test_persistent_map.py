@@ -1,5 +1,7 @@
 """Tests the immutable map (smartgw/base/persistent_map.py)."""
 
+import tracemalloc
+
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -45,3 +47,21 @@ def test_empty_edit_returns_the_same_map() -> None:
     edit = shards.edit()
     edit.drop("absent")
     assert edit.done() is shards
+
+
+def test_an_emptied_mapping_keeps_no_shards() -> None:
+    keys = range(3_000)
+    tracemalloc.start()
+    try:
+        builder = PersistentMap[int, None]().edit()
+        builder.put_new(keys, None)
+        builder = builder.done().edit()
+        for key in keys:
+            builder.drop(key)
+        emptied = builder.done()
+        del builder
+        kept, _ = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert not emptied
+    assert kept < 100_000
