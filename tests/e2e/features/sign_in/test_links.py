@@ -234,7 +234,11 @@ def test_who_may_create_a_link(platform: Platform, app: App) -> None:
     def status(target: App, **scope: object) -> int:
         body = {"name": f"t{time.monotonic_ns()}", "tenant": "acme", **scope}
         token = platform.call_ok("POST", "tokens", body, platform.gateway.operator_token())
-        return platform.call("POST", f"apps/{target.id}/links", {}, token["token"]).status
+        created = platform.call("POST", f"apps/{target.id}/links", {}, token["token"])
+        if created.status == 201:
+            path = f"apps/{target.id}/links/{created.body['id']}"
+            platform.call_ok("DELETE", path, token=token["token"])
+        return created.status
 
     assert (status(own), status(app)) == (201, 404)
     assert status(own, permissions=["read"]) == 403

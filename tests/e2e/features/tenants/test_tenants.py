@@ -161,6 +161,7 @@ def test_each_operation_with_each_kind_of_token(platform: Platform) -> None:
                 403,
                 "not_allowed",
             ), operation.name
+        is_list = str(operation.name).startswith(("list_", "read_traffic", "usage"))
         for bearer in (
             tenant_token,
             token(tenants=[]),
@@ -169,7 +170,7 @@ def test_each_operation_with_each_kind_of_token(platform: Platform) -> None:
             response = operation.call(platform, rival_resources, bearer)
             if operation.scope in ("platform", "controller"):
                 assert response.outcome == (403, "not_allowed"), operation.name
-            elif str(operation.name).startswith(("list_", "read_traffic", "usage")):
+            elif is_list and operation.name != "list_links":  # that list is part of one app
                 assert response.status == 200, operation.name
                 assert "rival" not in str(response.body), operation.name
             else:
@@ -186,6 +187,7 @@ def test_each_operation_with_each_kind_of_token(platform: Platform) -> None:
             "check_domain",
             "revoke_host",
             "revoke_host_by_id",
+            "revoke_link",
         ):
             response = operation.call(
                 platform, own_resources, token(tenants=["mine"], permissions=operation.permissions)
