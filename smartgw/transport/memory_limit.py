@@ -29,7 +29,10 @@ _MIN_WORKER_BYTES: Final = 160 << 20
 """Two such limits fit on a 512 MB machine, because each of them counts the program code that all
 processes share.
 """
-_IDLE_BYTES: Final = 64 << 20
+_SHARED_BYTES: Final = 32 << 20
+"""What a worker's resident size counts although the control process has the same pages."""
+_IDLE_BYTES: Final = 76 << 20
+"""The resident size of a worker without records or connections."""
 _CONFIG_SHARE: Final = 0.8
 """Above this share of its limit, a process starts to close connections."""
 _MIN_CONFIG_BYTES: Final = 16 << 20
@@ -82,7 +85,11 @@ class MemoryLimit:
         return max(_MIN_CHECK_BYTES, self.per_process // 5)
 
     def config_bytes(self) -> int:
-        """Return how many bytes the configuration may take before a process sheds any load."""
+        """Return how many bytes the configuration may take before a worker sheds any load.
+
+        Each process needs room for all of it: records stay mostly in the control process, and
+        compiled rules in the workers.
+        """
         return max(_MIN_CONFIG_BYTES, int(self.per_process * _CONFIG_SHARE) - _IDLE_BYTES)
 
     def connections(self, limits: LimitsConfig) -> tuple[int, CapacityLimit]:
@@ -164,5 +171,7 @@ def _without_reserve(size: int) -> int:
 
 def _divide(total: int, workers: int, source: MemorySource) -> MemoryLimit:
     """Give each process an equal part of `total` bytes, but enough for a worker to serve."""
-    equal_part = total // (workers + 1)  # with the control process
-    return MemoryLimit(total, max(equal_part, min(total, _MIN_WORKER_BYTES)), source)
+    part = total // (workers + 1)  # the control process needs its part for the configuration
+    if workers == 1:
+        part += _SHARED_BYTES
+    return MemoryLimit(total, min(total, max(part, _MIN_WORKER_BYTES)), source)

@@ -32,13 +32,14 @@ from tests.bench.customers_report import (
     CHARGED_MEMORY,
     GATEWAY_MEMORY,
     MACHINE_MEMORY,
+    WORKER_MEMORY,
     Cost,
     Costs,
     Reading,
     Readings,
     Timed,
 )
-from tests.bench.customers_stage import Platform, gateway_cpu, wait_for
+from tests.bench.customers_stage import Platform, gateway_cpu, peak_mib, wait_for
 from tests.support.samples.customers import Customer, customers_state
 
 CUSTOMER = Customer(7)
@@ -168,6 +169,7 @@ def memory(platform: Platform, earlier_peak: float = 0.0) -> Readings:
     return {
         CHARGED_MEMORY: Reading(ledger.total_memory / _SAMPLED_CUSTOMERS / 1_024, "KiB"),
         GATEWAY_MEMORY: Reading(max(earlier_peak, platform.gateway_peak_mib()), "MiB"),
+        WORKER_MEMORY: Reading(peak_mib(platform.worker_pid()), "MiB"),
         MACHINE_MEMORY: Reading(platform.machine_mib(), "MiB"),
     }
 

@@ -16,6 +16,7 @@ from tests.bench import publish, report
 DATA = "docs/assets/customers.json"
 PAGE = "docs/operations/results.md"
 GATEWAY_MEMORY = "Gateway's memory at its peak (RSS)"
+WORKER_MEMORY = "Of that, the worker"
 MACHINE_MEMORY = "Machine's memory, with NATS and Valkey (PSS)"
 CHARGED_MEMORY = "Memory that the gateway counts for each customer"
 _HEADINGS = {
@@ -117,12 +118,14 @@ def summarize(costs: Costs, smallest: Costs) -> Readings:
 
 def capacity(columns: Mapping[int, Readings], machine_mib: int) -> int:
     """Return how many customers fit on a machine, if memory grows evenly between the sizes."""
-    allowed = {
-        GATEWAY_MEMORY: _SHARE_OF_LIMIT * _MEMORY_LIMITS[machine_mib],
-        MACHINE_MEMORY: machine_mib - _SYSTEM_MIB,
-    }
-    limit_bytes = _MEMORY_LIMITS[machine_mib] << 20
-    admitted = MemoryLimit(limit_bytes, limit_bytes // 2, MemorySource.MACHINE).config_bytes()
+    total = _MEMORY_LIMITS[machine_mib]
+    worker = total // 2 + 32
+    allowed = {MACHINE_MEMORY: float(machine_mib - _SYSTEM_MIB)}
+    if all(WORKER_MEMORY in rows for rows in columns.values()):
+        allowed[WORKER_MEMORY] = _SHARE_OF_LIMIT * worker
+    else:  # measured when a gateway was one process
+        allowed[GATEWAY_MEMORY] = _SHARE_OF_LIMIT * total
+    admitted = MemoryLimit(total << 20, worker << 20, MemorySource.MACHINE).config_bytes()
     counts = [admitted / (columns[max(columns)][CHARGED_MEMORY].value * 1_024)]
     for row, limit in allowed.items():
         points = [(size, columns[size][row].value) for size in sorted(columns)]

@@ -55,11 +55,13 @@ def _is_ready_without(machine: InstalledMachine, pid: int) -> bool:
     return False
 
 
-@pytest.mark.parametrize(("workers", "processes"), [(1, 2), (2, 3)])
+@pytest.mark.parametrize(
+    ("workers", "total_mib"), [(1, whole_gateway(_PROCESS_MIB)), (2, 3 * _PROCESS_MIB)]
+)
 def test_a_leaking_process_is_replaced(
-    tmp_path: Path, leaking: dict[str, str], workers: int, processes: int
+    tmp_path: Path, leaking: dict[str, str], workers: int, total_mib: int
 ) -> None:
-    limit = {"SMARTGW_LIMITS__MEMORY_MIB": str(processes * _PROCESS_MIB)}
+    limit = {"SMARTGW_LIMITS__MEMORY_MIB": str(total_mib)}
     with InstalledMachine(tmp_path, env=leaking | limit) as machine:
         machine.init("--workers", str(workers))
         with tunnel_host(machine, tmp_path / "host.seed"):

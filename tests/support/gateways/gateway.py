@@ -33,7 +33,7 @@ from smartgw.features.hosts.records import enrollment_key
 from smartgw.settings.model import settings_model
 from smartgw.settings.scope import flatten, nest, split_settings
 from smartgw.state.kinds import Record
-from smartgw.transport.memory_limit import _MIN_WORKER_BYTES
+from smartgw.transport.memory_limit import _MIN_WORKER_BYTES, _SHARED_BYTES
 from smartgw_hosts.protocol.challenge import ChallengeResponder
 from smartgw_hosts.protocol.enrollment import Enrollment
 from smartgw_hosts.protocol.identity import Identity, PublicKey
@@ -95,7 +95,9 @@ def wait_for_log_entries(log: Path, count: int = 1, **fields: object) -> list[di
 
 def whole_gateway(worker_mib: int) -> int:
     """Return the `limits.memory_mib` that gives a gateway's only worker this limit."""
-    return worker_mib if worker_mib <= _MIN_WORKER_BYTES >> 20 else 2 * worker_mib
+    if worker_mib <= _MIN_WORKER_BYTES >> 20:
+        return worker_mib
+    return 2 * (worker_mib - (_SHARED_BYTES >> 20))
 
 
 def workers_of(control_pid: int) -> list[int]:

@@ -8,6 +8,7 @@ from tests.bench.customers_report import (
     GATEWAY_MEMORY,
     MACHINE_MEMORY,
     PAGE,
+    WORKER_MEMORY,
     Cost,
     Reading,
     Results,
@@ -18,22 +19,23 @@ from tests.bench.customers_report import (
 from tests.support.paths import REPO
 
 
-def memory(gateway: float, machine: float, charged: float = 1) -> dict[str, Reading]:
+def memory(worker: float, machine: float, charged: float = 1) -> dict[str, Reading]:
     return {
-        GATEWAY_MEMORY: Reading(gateway, "MiB"),
+        GATEWAY_MEMORY: Reading(worker, "MiB"),
+        WORKER_MEMORY: Reading(worker, "MiB"),
         MACHINE_MEMORY: Reading(machine, "MiB"),
         CHARGED_MEMORY: Reading(charged, "KiB"),
     }
 
 
 def test_capacity_follows_the_nearest_sizes_and_the_tighter_limit() -> None:
-    columns = {100: memory(164, 200), 10_100: memory(364, 400), 100_100: memory(3_364, 3_400)}
-    assert capacity(columns, 512) == 5_100  # the gateway reaches 264 MiB
-    assert capacity(columns, 2_048) == 37_000  # 1,272 MiB, on the steeper part
-    assert capacity({100: memory(164, 348), 1_100: memory(165, 448)}, 512) == 1_100
-    assert capacity({50: memory(164, 169), 150: memory(264, 168)}, 512) == 150
-    refused_early = {100: memory(140, 200), 1_100: memory(141, 201, charged=1_024)}
-    assert 100 <= capacity(refused_early, 512) < 352
+    columns = {100: memory(56, 200), 10_100: memory(256, 400), 100_100: memory(3_256, 3_400)}
+    assert capacity(columns, 512) == 5_100  # the worker reaches 156 MiB
+    assert capacity(columns, 2_048) == 22_000  # 660 MiB, on the steeper part
+    assert capacity({100: memory(56, 348), 1_100: memory(57, 448)}, 512) == 1_100
+    assert capacity({50: memory(56, 169), 150: memory(156, 168)}, 512) == 150
+    refused_early = {100: memory(80, 200), 1_100: memory(81, 201, charged=1_024)}
+    assert capacity(refused_early, 512) == 90
 
 
 def test_the_summary_names_the_call_that_grew_most() -> None:

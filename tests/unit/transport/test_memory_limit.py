@@ -48,18 +48,18 @@ def limit_on(monkeypatch: pytest.MonkeyPatch) -> LimitOn:
 @pytest.mark.parametrize(
     ("machine", "options", "total", "per_process", "source"),
     [
-        (512, {}, 352, 176, MemorySource.MACHINE),
+        (512, {}, 352, 208, MemorySource.MACHINE),
         (512, {"workers": 2}, 352, 160, MemorySource.MACHINE),
         (512, {"workers": 16}, 352, 160, MemorySource.MACHINE),
         (256, {}, 192, 160, MemorySource.MACHINE),
         (8_192, {"workers": 3}, 7_072, 1_768, MemorySource.MACHINE),
-        (512, {"container": 2_048}, 352, 176, MemorySource.MACHINE),
-        (8_192, {"container": 512}, 512, 256, MemorySource.CONTAINER),
-        (8_192, {"container": 512, "supervised": True}, 352, 176, MemorySource.CONTAINER),
+        (512, {"container": 2_048}, 352, 208, MemorySource.MACHINE),
+        (8_192, {"container": 512}, 512, 288, MemorySource.CONTAINER),
+        (8_192, {"container": 512, "supervised": True}, 352, 208, MemorySource.CONTAINER),
         (8_192, {"container": 160, "supervised": True}, 160, 160, MemorySource.CONTAINER),
         (8_192, {"address_space": 300}, 600, 300, MemorySource.ADDRESS_SPACE),
         (8_192, {"address_space": 300, "workers": 2}, 900, 300, MemorySource.ADDRESS_SPACE),
-        (512, {"address_space": 4_096}, 352, 176, MemorySource.MACHINE),
+        (512, {"address_space": 4_096}, 352, 208, MemorySource.MACHINE),
         (512, {"setting": 130, "supervised": True}, 130, 130, MemorySource.SETTING),
         (512, {"setting": 900, "workers": 2}, 900, 300, MemorySource.SETTING),
     ],
@@ -79,8 +79,12 @@ def test_the_limit_and_its_source(
 def test_many_cores_do_not_leave_the_default_workers_short(limit_on: LimitOn, machine: int) -> None:
     workers = default_workers(64, machine * MIB)
     limit = limit_on(machine, workers=workers)
-    assert limit.per_process >= (352 if workers > 1 else 176) * MIB
-    assert (workers + 1) * limit.per_process <= limit.total
+    assert limit.per_process >= (352 if workers > 1 else 208) * MIB
+    assert (workers + 1) * (limit.per_process - 32 * MIB) <= limit.total  # 32 MiB are shared
+
+
+def test_the_smallest_machine_has_room_for_the_configuration(limit_on: LimitOn) -> None:
+    assert limit_on(512).config_bytes() // MIB == 90
 
 
 @pytest.mark.parametrize("workers", [1, 2])
