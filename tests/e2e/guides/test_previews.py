@@ -5,7 +5,7 @@ from dataclasses import replace
 
 from tests.support.gateways.gateway import wait_until
 from tests.support.guides.previews import CREATE_REPOSITORY
-from tests.support.guides.reader import MARKS, Operator, follow
+from tests.support.guides.reader import MARKS, Operator, documented_commands, follow
 from tests.support.paths import REPO
 
 pytestmark = MARKS
@@ -21,6 +21,7 @@ def test_a_branch_gets_a_private_preview_that_its_first_visitor_starts(operator:
     operator.save("previews-1", "backend.py", backend_code)
     with follow("apps/previews.md") as guide:
         operator.run(guide.next("tokens create"))
+        operator.type("ci-1", "smartgw login https://api.apps.example.com")
         settings = guide.file("backend.env").replace("API_TOKEN", operator.token)
         operator.run(guide.next("policies create"), PASSWORD)
         subscribe = guide.next("webhooks create")
@@ -45,3 +46,8 @@ def test_a_branch_gets_a_private_preview_that_its_first_visitor_starts(operator:
         assert operator["laptop"].run(f"curl -sS -u qa:{PASSWORD} {url}").strip() == "new cart"
         assert "removed pr-new-cart" in operator.run(guide.next("remove"))
     assert "pr-new-cart" not in operator.type("gw-1", "smartgw apps list")
+
+    operator.start_app("ci-1")
+    for command in documented_commands(guide.text.partition("## A preview for one CI job")[2]):
+        operator.type("ci-1", command.line)
+    operator.wait_until_served({"job-42.apps.example.com": "ci-1"})
