@@ -5,7 +5,7 @@ from dataclasses import replace
 
 from tests.support.gateways.gateway import wait_until
 from tests.support.guides.previews import CREATE_REPOSITORY
-from tests.support.guides.reader import MARKS, Operator, documented_commands, follow
+from tests.support.guides.reader import MARKS, Command, Operator, documented_commands, follow
 from tests.support.paths import REPO
 
 pytestmark = MARKS
@@ -21,7 +21,8 @@ def test_a_branch_gets_a_private_preview_that_its_first_visitor_starts(operator:
     operator.save("previews-1", "backend.py", backend_code)
     with follow("apps/previews.md") as guide:
         operator.run(guide.next("tokens create"))
-        operator.type("ci-1", "smartgw login https://api.apps.example.com")
+        api = "https://api.apps.example.com"
+        operator.repeat(Command(f"smartgw login {api}", "ci-1"), "Logged in")
         settings = guide.file("backend.env").replace("API_TOKEN", operator.token)
         operator.run(guide.next("policies create"), PASSWORD)
         subscribe = guide.next("webhooks create")
