@@ -60,6 +60,7 @@ from smartgw.telemetry.outcomes import RequestOutcome
 from smartgw.telemetry.readiness import Phase
 from smartgw.transport.exchange import CallCost
 from smartgw_hosts import keyfile
+from smartgw_hosts.containers.app_file import parse_app_file
 from smartgw_hosts.joining.token import JoinToken
 from smartgw_hosts.ownership.clusters import parse as parse_clusters
 from smartgw_hosts.protocol import messages
@@ -270,7 +271,7 @@ def check_shared_settings(tables: dict[str, Any], folder: Path) -> None:
 
 @pytest.mark.parametrize("path", PAGES, ids=lambda path: path.name)
 def test_toml_in_pages_is_accepted(path: Path, referenced_files: Path) -> None:
-    """Each TOML block is valid as rules, a change or settings."""
+    """Each TOML block is valid as rules, a change, an app's file or settings."""
     for block in blocks(path, "toml"):
         text = re.sub(r"\A(#.*\n)+", "", block)  # a leading comment names the file
         tables = tomllib.loads(text)
@@ -279,6 +280,8 @@ def test_toml_in_pages_is_accepted(path: Path, referenced_files: Path) -> None:
             assert rules.routes or rules.plugins
         elif text.startswith(("[apps.", "[[rules.", "delete = ", "manager = ")):
             assert read_document(ChangeWrite(**tables), Reserved()).errors == []
+        elif text.startswith("port = "):
+            assert parse_app_file("shop.toml", text, modified=1)
         elif text.startswith("cluster = "):
             settings_model().model_validate(tables)
             _, shared = split_settings(settings_model(), tables)
