@@ -1,4 +1,4 @@
-"""Third-party TLS and HTTP/2 scanners find only what docs/domains/tls.md explains."""
+"""Third-party TLS and HTTP/2 scanners find only what docs/reference/domains.md explains."""
 
 import json
 import os
@@ -24,7 +24,7 @@ from tests.support.release.baseline import SYSTEM_PYTHON
 pytestmark = pytest.mark.external
 
 HOSTNAME = f"shop.{BASE_DOMAIN}"
-DOCS = REPO / "docs" / "domains/tls.md"
+DOCS = REPO / "docs" / "reference/domains.md"
 HSTS_SECONDS = 63_072_000
 RESPONSE_DELAY = 0.05
 """Response delay. Some h2spec cases need a stream with a finished request and a
@@ -35,7 +35,7 @@ RFC_9113 = {
     "http2/6.9.1: Sends multiple WINDOW_UPDATE frames increasing the flow control window to above "
     "2^31-1 on a stream",
 }
-"""Cases that h2spec fails under RFC 7540 but that RFC 9113 allows. See docs/domains/tls.md."""
+"""Cases that h2spec fails under RFC 7540 but RFC 9113 allows. See docs/reference/domains.md."""
 
 
 @dataclass(frozen=True, slots=True)
