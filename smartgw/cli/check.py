@@ -95,7 +95,9 @@ def _check_clusters(settings: Settings) -> tuple[list[str], tuple[ConfigProblem,
     except (OSError, ListRefused) as error:
         fault = getattr(error, "strerror", None) or str(error)
         return [], (
-            ConfigProblem(str(peers.file), "", None, fault, "see docs/regions/clusters.md"),
+            ConfigProblem(
+                str(peers.file), "", None, fault, "see docs/reference/cluster-directory.md"
+            ),
         )
     view = ClusterView(
         Mode.FRESH if cluster_list.voters else Mode.UNKNOWN, settings.cluster, cluster_list

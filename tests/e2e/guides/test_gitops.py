@@ -40,9 +40,11 @@ def test_a_pipeline_previews_applies_and_reverts_changes(operator: Operator) -> 
     operator.connect_app("shop", "shop-1")
     operator.type("laptop", CREATE_REPOSITORY)
     with follow("operations/gitops.md") as guide:
-        for name in ("gateway/manager.toml", "gateway/apps/shop.toml", WORKFLOW):
+        for name in ("gateway/manager.toml", "gateway/apps/shop.toml"):
             assert guide.file(name) == (EXAMPLE / name).read_text()
             operator.save("laptop", name, guide.file(name))
+        assert f"`{(EXAMPLE / WORKFLOW).relative_to(REPO)}`" in guide.text
+        operator.save("laptop", WORKFLOW, (EXAMPLE / WORKFLOW).read_text())
 
         secrets = {}
         for access in ("write", "read"):

@@ -366,7 +366,7 @@ def test_documented_owner_output_is_accurate(capsys: pytest.CaptureFixture[str])
 
 
 def test_the_example_cluster_list_is_valid() -> None:
-    (text,) = blocks(REPO / "docs/regions/clusters.md", "json")
+    (text,) = blocks(REPO / "docs/reference/cluster-directory.md", "json")
     assert parse_clusters(text.encode(), strict=True).voters == ("east",)
 
 
@@ -481,8 +481,8 @@ CLOSED_SETS: list[tuple[str, str, set[str]]] = [
     ("reference/errors.md", "## Error reasons", set(Reason)),
     ("reference/access-log.md", "## Request outcomes", set(RequestOutcome)),
     ("internals/forward-tokens.md", "### Rejection reasons", set(TokenFault)),
-    ("regions/clusters.md", "### Directory modes", set(view.Mode)),
-    ("regions/clusters.md", "### Directory errors", set(view.REJECTION_REASONS)),
+    ("reference/cluster-directory.md", "## Directory modes", set(view.Mode)),
+    ("reference/cluster-directory.md", "## Directory errors", set(view.REJECTION_REASONS)),
 ]
 
 

@@ -500,7 +500,7 @@ def test_objects_of_another_class_are_left_alone() -> None:
 
 
 def test_the_guide_lists_every_supported_feature() -> None:
-    guide = (REPO / "docs/kubernetes/ingress.md").read_text()
+    guide = (REPO / "docs/reference/kubernetes.md").read_text()
     assert [name for name in SUPPORTED_FEATURES if f"`{name}`" not in guide] == []
     assert list(SUPPORTED_FEATURES) == sorted(SUPPORTED_FEATURES)
 

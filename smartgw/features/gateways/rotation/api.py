@@ -198,7 +198,7 @@ def _membership(state: ConfigState) -> Membership:
             404,
             "no_installation",
             "this installation was not created by `smartgw init`; to rotate its keys by hand, see "
-            '"Rotate a key" in docs/regions/clusters.md',
+            '"Rotate a key" in docs/operations/manual-setup.md',
         )
     return membership
 

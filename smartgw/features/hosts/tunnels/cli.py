@@ -12,8 +12,8 @@ if TYPE_CHECKING:
     from smartgw.client.api_types import ClusterKeys
 
 EXAMPLES = """\
-Run this on a gateway of the cluster during a key rotation (see docs/regions/clusters.md). The exit
-code is 1 while any host, connected or not, has not confirmed the cluster's current keys.
+Run this on a gateway of the cluster during a key rotation (see docs/operations/manual-setup.md).
+The exit code is 1 while any host, connected or not, has not confirmed the cluster's current keys.
 
 examples:
   smartgw gateways cluster-keys

@@ -1,4 +1,4 @@
-"""Tunnel hosts follow a cluster key rotation, as described in docs/regions/clusters.md."""
+"""Tunnel hosts follow a cluster key rotation, as described in docs/operations/manual-setup.md."""
 
 import json
 import signal

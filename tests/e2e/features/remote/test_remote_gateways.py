@@ -39,7 +39,8 @@ from tests.support.gateways.tenant_gateways import (
 from tests.support.paths import REPO
 from tests.support.processes.servers import Server, find_binary
 
-BUNDLES_DOC = REPO / "docs/regions/remote-gateways.md"
+REMOTE_GATEWAYS_DOC = REPO / "docs/regions/remote-gateways.md"
+BUNDLES_DOC = REPO / "docs/internals/bundles.md"
 SHOP = f"shop.{BASE_DOMAIN}"
 
 
@@ -266,7 +267,9 @@ class Terminator(Server):
         chain, key = ca.sign(["localhost"], time.time())
         (self.folder / "ca.pem").write_bytes(ca.root)
         (self.folder / "server.pem").write_bytes(chain + key)
-        (expected_text,) = re.findall(r"```nginx\n(.*?)```", BUNDLES_DOC.read_text(), re.DOTALL)
+        (expected_text,) = re.findall(
+            r"```nginx\n(.*?)```", REMOTE_GATEWAYS_DOC.read_text(), re.DOTALL
+        )
         if forwarded_header == PROOF_HEADER:
             expected_text = expected_text.replace("Client-Cert", "Unused")
         else:
