@@ -201,7 +201,7 @@ async def _check_tunnel(agent: TunnelClient, number: int | None, url: str) -> Ch
         url = agent.attempted_url
         if refused.reason == HandshakeReason.SUPERSEDED_BOOT:
             return CheckResult("tunnel", f"{url} accepts this host, which is already running")
-        fix = refused.fix or "try again, or look up the reason in docs/apps/tunnels.md"
+        fix = refused.fix or "try again, or look up the reason in docs/reference/hosts.md"
         return CheckResult("tunnel", f"{url} rejected the tunnel: {refused}", fix)
     except OSError as error:
         text = str(error) or "timed out"

@@ -7,6 +7,7 @@ import pytest
 from tests.support.gateways.gateway import wait_until
 from tests.support.guides.reader import MARKS, Command, Guide, Operator, follow
 from tests.support.machines.internet import COMMAND_TIMEOUT, Job
+from tests.support.paths import REPO
 
 pytestmark = [*MARKS, pytest.mark.needs("node")]
 
@@ -58,7 +59,7 @@ def announce_with_the_sdk(operator: Operator, guide: Guide) -> None:
 
 def announce_with_node(operator: Operator, guide: Guide) -> None:
     save_join_token(operator, guide)
-    operator.save("blog-1", "host.mjs", guide.file("host.mjs"))
+    operator.save("blog-1", "host.mjs", (REPO / "infra/examples/node-host/host.mjs").read_text())
     start = guide.next("node host.mjs")
     start = replace(start, line=start.line.replace("10.0.0.6", operator["blog-1"].address))
     host = start_host(operator, start)

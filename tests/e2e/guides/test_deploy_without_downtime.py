@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from dataclasses import replace
 
 from tests.support.gateways.gateway import wait_until
-from tests.support.guides.deploys import DeployCommands
+from tests.support.guides.deploys import EXAMPLE, DeployCommands
 from tests.support.guides.reader import MARKS, Command, Guide, Operator, follow
 from tests.support.machines.internet import Job
 
@@ -38,6 +38,7 @@ def test_deploys_fail_no_request_and_raise_no_alert(operator: Operator) -> None:
     with follow("apps/deploys.md") as guide:
         DeployCommands.take(guide)
         deploy_with_sidecars(operator, guide)
+    with follow("../infra/examples/deploy/README.md") as guide:
         deploy_with_the_sdk(operator, guide)
     problems = operator["gw-1"].run("smartgw status --json")
     assert not re.search(r'"id": "(app_down|app_failing|hosts_unreachable)"', problems), problems
@@ -101,7 +102,8 @@ def deploy_with_sidecars(operator: Operator, guide: Guide) -> None:
 def deploy_with_the_sdk(operator: Operator, guide: Guide) -> None:
     operator.run(guide.next("invite host"))
     address = operator["orders-1"].address
-    operator.save("orders-1", "server.py", guide.file("server.py").replace("10.0.0.5", address))
+    program = (EXAMPLE / "server.py").read_text()
+    operator.save("orders-1", "server.py", program.replace("10.0.0.5", address))
     operator.run(guide.next("chmod"))
     operator.run(guide.next("> join-token"))
     blue = start(operator, guide.next("orders-blue"), "blue")

@@ -12,6 +12,7 @@ from tests.support.browsers.dashboard import Dashboard, sign_in_at_provider
 from tests.support.browsers.visitors import PROVIDER, browse, forget_cookies, run_provider, visit
 from tests.support.guides.reader import EXTERNAL_MARKS, Command, Guide, Operator, follow
 from tests.support.machines.internet import Job
+from tests.support.paths import REPO
 from tests.support.services.oidc import CLIENT_SECRET
 
 pytestmark = [*EXTERNAL_MARKS, pytest.mark.needs("chromium", "node", "npm")]
@@ -120,7 +121,7 @@ def test_forward_authentication_with_oauth2_proxy(operator: Operator) -> None:
             f" --cookie-secret {secrets.token_hex(16)} --cookie-csrf-per-request"
             " --cookie-csrf-per-request-limit=5"
         ).wait_for("Cookie settings")
-        rules = Guide("apps/frameworks.md").file("wiki.toml")
+        rules = (REPO / "infra/examples/oauth2-proxy/wiki.toml").read_text()
         operator.save("gw-1", "wiki.toml", rules.replace("10.0.0.7", address))
         operator.type("gw-1", "smartgw apply wiki.toml --wait")
         app = start_wiki(operator)

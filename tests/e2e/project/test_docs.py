@@ -525,6 +525,7 @@ def test_documented_metrics_exist() -> None:
         "operations/monitoring.md",
         "operations/troubleshooting.md",
         "reference/access-log.md",
+        "reference/hosts.md",
         "reference/metrics.md",
         "internals/peer-connections.md",
     ):

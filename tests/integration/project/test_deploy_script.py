@@ -1,4 +1,4 @@
-"""The deploy guide's script for several servers, with a stand-in for ssh."""
+"""The example's deploy script for several servers, with a stand-in for ssh."""
 
 import os
 import subprocess
@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.guides.reader import Guide
+from tests.support.paths import REPO
 
 BACK = "v1 --skip-comparison"
 
@@ -22,7 +22,7 @@ BACK = "v1 --skip-comparison"
 def test_servers_go_back_together(tmp_path: Path, failing: str, deploys: list[str]) -> None:
     (tmp_path / "ssh").write_text(f'#!/bin/sh\necho "$*"\ntest "$1" != root@{failing}\n')
     (tmp_path / "ssh").chmod(0o755)
-    script = Guide("apps/deploys.md").file("deploy-all.sh")
+    script = (REPO / "infra/examples/deploy/deploy-all.sh").read_text()
     result = subprocess.run(
         ["bash", "-c", script, "deploy-all.sh", "shop", "v2", "v1", "a", "b"],
         env={"PATH": f"{tmp_path}:{os.environ['PATH']}"},

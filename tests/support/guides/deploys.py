@@ -11,10 +11,12 @@ from tests.support.apps.framework_apps import FOLDER
 from tests.support.guides.guide_packages import PYTHON
 from tests.support.guides.reader import Command, Guide, Operator
 from tests.support.machines.internet import SystemdMachine
+from tests.support.paths import REPO
 from tests.support.processes.servers import find_binary
 from tests.support.processes.third_party import install, npm_install
 
 PAGE = "apps/deploys.md"
+EXAMPLE = REPO / "infra/examples/deploy"
 Fault = Literal["crash", "hang", "errors", "page_hang", "page_errors", "wrong_hosts"]
 """How a release is broken. With the last three, it passes its health check."""
 Server = Literal["django_threads", "django_sync", "express"]
@@ -45,6 +47,7 @@ class DeployCommands:
 
     @classmethod
     def take(cls, guide: Guide) -> Self:
+        guide.next("smartgw host 3001")  # The introduction shows what deploy.sh runs.
         return cls(
             start_app=[guide.next(step) for step in ("useradd", "ln -s", "systemctl enable")],
             invite=guide.next("invite host"),
@@ -56,10 +59,10 @@ class DeployCommands:
 
 
 def add_deploy_files(operator: Operator, machine: SystemdMachine, service: str) -> None:
-    """Save the guide's script, and its template unit under a service's name."""
+    """Save the example's script, and the guide's unit under a service's name."""
     guide = Guide(PAGE)
     operator.save(machine.name, _UNIT.replace("shop", service), guide.file(_UNIT))
-    operator.save(machine.name, "deploy.sh", guide.file("deploy.sh"))
+    operator.save(machine.name, "deploy.sh", (EXAMPLE / "deploy.sh").read_text())
 
 
 def install_django(machine: SystemdMachine) -> None:
