@@ -75,6 +75,9 @@ def test_people_and_programs_reach_a_private_app(operator: Operator) -> None:
         operator.run(guide.next("--remove-user bo"))
         expect(operator, f"-u bo:second {SHOP}/", 401)
 
+        assert "/sign-in/link#sgl_" in operator.run(guide.next("links create"))
+        assert "reviewers" in operator.run(guide.next("links list"))
+
         use_git(operator, guide)
         use_webdav(operator, guide)
 
