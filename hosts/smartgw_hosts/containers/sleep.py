@@ -49,8 +49,9 @@ class SleepGroup:
     apps: set[str] = field(default_factory=set)
     containers: list[Container] = field(default_factory=list)
 
-    def engine_ids(self, *, asleep: bool) -> set[str]:
-        return {each.engine_id for each in self.containers if each.asleep == asleep} - {""}
+    @property
+    def running(self) -> set[str]:
+        return {each.engine_id for each in self.containers if not each.asleep} - {""}
 
     @property
     def holdout(self) -> Container | None:
@@ -82,16 +83,19 @@ def find_groups(containers: Iterable[Container]) -> list[SleepGroup]:
 def without_replaced(
     containers: Sequence[Container], stopped_by_agent: Set[str]
 ) -> list[Container]:
-    """Omit the containers that someone else has stopped, such as the version before a deploy.
+    """Omit the stopped containers that another has replaced, such as the version before a deploy.
 
-    They stay if nothing else serves their requests, as after a crash or a reboot.
+    One that has started since the app last fell asleep replaces those that ran then, which in turn
+    replace all others. The others stay only if nothing else is left, as after a reboot.
     """
 
-    def is_current(container: Container) -> bool:
-        return not container.asleep or container.engine_id in stopped_by_agent
+    def rank(container: Container) -> int:
+        return 1 if container.engine_id in stopped_by_agent else 0 if container.asleep else 2
 
-    served = {(each.app, each.path) for each in containers if is_current(each)}
-    return [each for each in containers if is_current(each) or (each.app, each.path) not in served]
+    highest = {(each.app, each.path): rank(each) for each in sorted(containers, key=rank)}
+    return [
+        each for each in containers if not each.asleep or rank(each) == highest[each.app, each.path]
+    ]
 
 
 class Sleeper:
@@ -117,6 +121,7 @@ class Sleeper:
         self._file = file
         self._tasks = Tasks()
         self._groups: dict[str, SleepGroup] = {}  # by app
+        self._listed: Sequence[Container] = ()
         self._sources: dict[str, str] = {}
         self._starting: set[str] = set()
         self._wanted_after_stop: set[str] = set()
@@ -133,6 +138,7 @@ class Sleeper:
 
     def select(self, listed: Sequence[Container]) -> list[Container]:
         """Take note of a source's containers, and return those that gateways should know."""
+        self._listed = listed
         containers = without_replaced(listed, self._stopped)
         self._groups = {app: group for group in find_groups(containers) for app in group.apps}
         self._sources = {each.engine_id: each.source for each in listed if each.engine_id}
@@ -156,7 +162,7 @@ class Sleeper:
             self._wake(self._groups[app], now)
         for app in self._groups.keys() & idle:
             group = self._groups[app]
-            running = group.engine_ids(asleep=False)
+            running = group.running
             is_idle = group.apps <= idle and group.apps.isdisjoint(wanted)
             is_settled = running.isdisjoint(self._starting) and running.isdisjoint(self.withdrawn)
             is_due = all(self._stop_at.get(each, now) <= now for each in running)
@@ -192,7 +198,8 @@ class Sleeper:
             self.on_change()
 
     def _remember(self, group: SleepGroup, running: Set[str]) -> None:
-        kept = (self._stopped & self._sources.keys()) - group.engine_ids(asleep=True)
+        replaced = {each.engine_id for each in self._listed if each.app in group.apps}
+        kept = (self._stopped & self._sources.keys()) - replaced
         if (stopped := kept | running) != self._stopped:
             self._stopped = stopped
             try:

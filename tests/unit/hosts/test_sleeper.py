@@ -118,6 +118,13 @@ async def test_a_replaced_container_stays_stopped_also_after_a_restart(machine: 
     assert await machine.told(wanted="shop") == ["start new"]
 
 
+async def test_a_request_during_a_deploy_does_not_start_the_old_version(machine: Machine) -> None:
+    machine.has(box("old"))
+    assert await machine.told(idle="shop") == ["stop old"]
+    assert machine.has(box("old", asleep=True), replace(box("new"), starting=True)) == ["new"]
+    assert await machine.told(wanted="shop") == []
+
+
 async def test_a_container_that_a_reboot_has_stopped_is_started(machine: Machine) -> None:
     machine.has(box("a", asleep=True))
     assert await machine.told(wanted="shop") == ["start a"]
