@@ -92,8 +92,7 @@ class _Backend:
     def relabel(self, container: Container) -> None:
         self.container = container
         self.app = container.app
-        if container.times.sleep_after and not container.engine_id:
-            self.connections.sleeps = True
+        self.connections.has_idle_time = container.times.sleep_after > 0 and not container.engine_id
 
     def can_serve(self, container: Container) -> bool:
         """Return whether the connections and the health state also apply to the new labels."""

@@ -69,7 +69,7 @@ class ContainerPool(AppPool):
 
     Attributes:
         find_substitute: returns the pool that takes over a removed container's uploads, if any.
-        sleeps: whether something other than the agent stops the app while it is idle.
+        has_idle_time: whether the app asks to sleep, and the agent is not what stops it.
     """
 
     def __init__(self, container: Container) -> None:
@@ -83,7 +83,8 @@ class ContainerPool(AppPool):
         self.up = False
         self.fails_fast = True
         self.find_substitute: Callable[[], AppPool | None] | None = None
-        self.sleeps = False
+        self.has_idle_time = False
+        self._was_idle = False
         self._wanted_until = self._stop_expected_until = 0.0
         self._source = container.source
         self._down_since = time.monotonic()
@@ -100,6 +101,11 @@ class ContainerPool(AppPool):
             )
             self._server_name = tls.server_name or host
             self._alt_names = tls.alt_names
+
+    @property
+    def sleeps(self) -> bool:
+        """Whether the app is expected to be down, and to start only when a request waits."""
+        return self.has_idle_time or self._was_idle
 
     def for_request(self, request: RequestHead) -> AppPool:
         substitute = None if self.find_substitute is None else self.find_substitute()
@@ -139,7 +145,7 @@ class ContainerPool(AppPool):
 
     def expect_stop(self) -> None:
         """Notice without a request when a webhook's receiver stops the app."""
-        self.sleeps = True
+        self._was_idle = True
         self._stop_expected_until = time.monotonic() + _STOP_SECONDS
         self._wake.set()
 
@@ -229,6 +235,8 @@ class ContainerPool(AppPool):
     def track_downtime(self) -> None:
         """Record a change of `up` for `problem`."""
         if self.up:
+            if self._down_since < float("inf"):  # it has woken, and may never sleep again
+                self._was_idle, self._stop_expected_until = False, 0.0
             self._was_up = True
             self._down_since = float("inf")
         else:
