@@ -39,6 +39,10 @@ _APPS_PER_QUERY: Final = 100
 _INTRODUCTION_SECONDS: Final = 2.0
 """How long the other gateways take to answer this one's first report."""
 _REMOTE_SILENT_SECONDS: Final = 2.5 * REPORT_SECONDS
+_AWAITED_SECONDS: Final = 10.0
+"""How long a gateway's silence holds up an answer before `awaited` lists it."""
+_ABANDONED_SECONDS: Final = 60.0
+"""A question that has not been repeated for this long no longer needs an answer."""
 
 
 class Installation(Protocol):
@@ -111,6 +115,8 @@ class Visits:
         self._watching_since = time.monotonic()
         self._remotes: dict[str, _Remote] = {}
         self._unheard: set[str] = set()
+        self._awaited: dict[str, tuple[float, float]] = {}
+        """When each silent gateway or cluster first and last held up an answer."""
         self._lost_at = -math.inf
         """When a gateway that could not be heard was last removed, along with its visits."""
 
@@ -171,6 +177,20 @@ class Visits:
                     quiet[app_id] = evidence.quiet_seconds()
         return quiet
 
+    def awaited(self, now: float) -> list[str]:
+        """Return the gateways and clusters whose silence keeps `quiet_seconds` from answering."""
+        self._awaited = {
+            name: (first, last)
+            for name, (first, last) in self._awaited.items()
+            if now - last < _ABANDONED_SECONDS
+        }
+        spans = self._awaited.items()
+        return sorted(name for name, (first, last) in spans if last - first >= _AWAITED_SECONDS)
+
+    def _note_silent(self, name: str, now: float) -> None:
+        first, _ = self._awaited.get(name, (now, now))
+        self._awaited[name] = first, now
+
     async def _ask_all(self, app_ids: Sequence[str]) -> list[ReportedVisits] | None:
         """Return what each gateway on NATS knows about some apps, or None if one is missing."""
         context = self._context
@@ -190,9 +210,14 @@ class Visits:
             self._lost_at = now
         expected = known - stopped.keys() - {context.heartbeat.name}
         bodies = await self._installation.api.relay.query_all(_READ_VISITS, {}, {"apps": app_ids})
-        self._unheard = {name for name in expected if bodies.get(name) is None}
-        clusters = {name.partition("/")[0] for name in known}
-        if self._unheard or not clusters.issuperset(context.view.peers):
+        unheard = {name for name in expected if bodies.get(name) is None}
+        for name in self._unheard - unheard:
+            self._awaited.pop(name, None)
+        self._unheard = unheard
+        unheard_clusters = set(context.view.peers) - {name.partition("/")[0] for name in known}
+        for name in unheard | unheard_clusters:
+            self._note_silent(name, now)
+        if unheard or unheard_clusters:
             return None
         return [
             await self._own_visits(app_ids),
@@ -215,12 +240,14 @@ class Visits:
         )
         tenant = apps.tenant(app_id)
         for name in (name for name, tenants in remotes.items() if tenant in tenants):
-            if (remote := self._remotes.get(name)) is None:
+            remote = self._remotes.get(name)
+            delay = 0.0 if remote is None or remote.has_left else now - remote.reported_at
+            if remote is None or delay >= _REMOTE_SILENT_SECONDS:
+                self._note_silent(name, now)
                 return None
             evidence.visits.append(now - remote.complete_since)
-            if not remote.has_left:
-                evidence.delay = max(evidence.delay, now - remote.reported_at)
-        return evidence if evidence.delay < _REMOTE_SILENT_SECONDS else None
+            evidence.delay = max(evidence.delay, delay)
+        return evidence
 
     async def _answer(self, call: ReadCall) -> Reply:
         return Reply((await self._own_visits(call.query.apps)).model_dump())
@@ -261,6 +288,8 @@ class Visits:
         )
 
     def _record_report(self, report: GatewayReport) -> None:
+        for name in (report.gateway,) if report.is_remote else (report.name, report.cluster):
+            self._awaited.pop(name, None)
         if not report.is_remote or report.visits is None:
             return
         now = time.monotonic()

@@ -1,8 +1,9 @@
 """Connects the sleep feature to the gateway."""
 
 import asyncio
+import math
 import time
-from collections.abc import AsyncIterator, Set
+from collections.abc import AsyncIterator, Sequence, Set
 from typing import Final
 
 from smartgw.control.context import Context
@@ -16,7 +17,16 @@ from smartgw.features.sleep.data.extension import APP_WANTED, FAILED_WAKES
 from smartgw.features.sleep.tracker import QUIET_SECONDS, Sleeper, SleepTracker
 from smartgw.routing.clusters.placement import ANYWHERE, place
 from smartgw.state.config_state import ConfigState, StateDiff
+from smartgw.telemetry.problem import Finding, ProblemType, Severity
 from smartgw.telemetry.traffic_counts import TrafficCounts
+
+VISITS_UNKNOWN: Final = ProblemType(
+    id="visits_unknown",
+    severity=Severity.INFO,
+    message="Idle apps do not sleep or expire, because nothing is heard from {silent}.",
+    effect="Apps that it may be serving keep running. Sleeping apps still wake.",
+    next="Start it, or remove it if it is gone for good. See: smartgw gateways",
+)
 
 _TICK_SECONDS: Final = 1.0
 _SIGNAL_PAUSE_SECONDS: Final = 0.1
@@ -32,12 +42,16 @@ class SleepFeature(Feature):
     """
 
     data = "smartgw.features.sleep.data.extension"
+    problems = (VISITS_UNKNOWN,)
     stops_first = True
 
     def __init__(self, context: Context, tunnels: TunnelsFeature) -> None:
         super().__init__(context)
         self._agents = tunnels.service.inventories
         self._tracker = SleepTracker(self._sleeper, self._changed)
+        self._applied: ConfigState | None = None
+        self._last_wakes: set[str] = set()
+        """The apps that are being woken because they no longer have an idle time."""
         self._wanted_here: dict[str, float] = {}
         """When this gateway's own requests last waited for each app, in that order."""
         self._has_new_want = asyncio.Event()
@@ -73,10 +87,19 @@ class SleepFeature(Feature):
             self.tasks.every(_TICK_SECONDS, self._find_idle_apps, name="idle apps")
 
     def apply(self, state: ConfigState, changed: StateDiff) -> None:
-        for app_id in changed.of(REASSIGNED):
+        before, self._applied = self._applied, state
+        reassigned = set(changed.of(REASSIGNED))
+        for app_id in reassigned:
             self._tracker.forget(app_id)
         for app_id in changed_apps(changed):
+            if _sleeps(before, app_id) and not _sleeps(state, app_id) and app_id not in reassigned:
+                self._wake_for_good(app_id)
             self._update(app_id)
+
+    async def check(self, now: float) -> Sequence[Finding]:
+        silent = self.context.visits.awaited(now)
+        more = f" (and {len(silent) - 1:,} more)" if len(silent) > 1 else ""
+        return [Finding(VISITS_UNKNOWN, {"silent": name + more}) for name in silent[:1]]
 
     def _update(self, app_id: str) -> None:
         self._tracker.update(app_id, time.monotonic())
@@ -84,13 +107,13 @@ class SleepFeature(Feature):
     def _sleeper(self, app_id: str) -> Sleeper | None:
         context = self.context
         app = get_app(context.state, app_id)
-        if app is None or app.sleep_after is None:
+        if app is None or (app.sleep_after is None and app_id not in self._last_wakes):
             return None
         clusters = context.extensions.statuses.healthy_clusters(app_id)
         owner = self._owner(app_id) if clusters else None
         timeout = app.routing_config.response_timeout or context.settings.timeouts.response_headers
         return Sleeper(
-            sleep_after=app.sleep_after,
+            sleep_after=app.sleep_after or math.inf,
             timeout=timeout,
             has_host=bool(clusters),
             is_served=bool(clusters) if owner is None else owner in clusters,
@@ -115,6 +138,13 @@ class SleepFeature(Feature):
         self._tracker.want(app_id, now)
         self._has_new_want.set()
 
+    def _wake_for_good(self, app_id: str) -> None:
+        """Start an app that has lost its idle time, because no request will do so any longer."""
+        self._last_wakes.add(app_id)
+        app = self._sleeper(app_id)
+        if app is not None and (not app.is_served or app_id in self._tracker.idle):
+            self._tracker.want(app_id, time.monotonic())
+
     def _reported_wants(self) -> dict[str, float]:
         now = time.monotonic()
         return first_ages((app_id, now - at) for app_id, at in reversed(self._wanted_here.items()))
@@ -137,6 +167,9 @@ class SleepFeature(Feature):
     async def _end_wakes(self) -> None:
         now = time.monotonic()
         self._tracker.end_wakes(now)
+        for app_id in self._last_wakes.difference(self._tracker.wanted):
+            self._last_wakes.remove(app_id)
+            self._update(app_id)
         recent = self._wanted_here.items()
         self._wanted_here = {app_id: at for app_id, at in recent if now - at < QUIET_SECONDS}
 
@@ -201,3 +234,8 @@ class SleepFeature(Feature):
             identity={"app_id": app_id, "tenant": app.effective_tenant},
             details=lambda: {"labels": dict(app.labels), "owner": self._owner(app_id)},
         )
+
+
+def _sleeps(state: ConfigState | None, app_id: str) -> bool:
+    app = None if state is None else get_app(state, app_id)
+    return app is not None and app.sleep_after is not None

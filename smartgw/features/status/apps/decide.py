@@ -599,7 +599,7 @@ def _in_clusters(
 def _sleeping(app_id: str, wake: Wake | None, where: str) -> Status:
     if wake is Wake.FAILED:
         return fault("wake_failed", app_id, where=where)
-    doing = "is starting, because a request wants it" if wake else "sleeps until a request wakes it"
+    doing = "is starting, because a request is waiting" if wake else "sleeps until its next request"
     return Status(state=LiveState.SLEEPING, message=f'App "{app_id}" {doing}.', since=0)
 
 

@@ -126,7 +126,7 @@ def test_an_app_sleeps_and_wakes_without_an_outage_even_if_an_event_fails(
     options += ["--token", first.operator_token()]
     for command, text in (
         (["explain", hostname], "wakes the app, and waits for it"),
-        (["apps", "show", app], "sleeps until a request wakes it"),
+        (["apps", "show", app], "sleeps until its next request"),
         (["apps", "set", app, "--sleep-after", "15m"], "900"),
     ):
         assert main([*command, *options]) == 0
@@ -239,10 +239,23 @@ def test_a_silent_gateway_is_not_taken_for_one_without_requests(
     second.freeze()
     try:
         wait_until(lambda: "gateway_not_reporting" in first.problems(), timeout=60)
+        wait_until(lambda: "visits_unknown" in first.problems(), timeout=60)
         assert backend.events(app) == []
     finally:
         second.thaw()
     wait_until(lambda: backend.events(app), timeout=60)
+
+
+def test_an_app_that_loses_its_idle_time_while_asleep_is_started(
+    cluster: Cluster, backend: Backend
+) -> None:
+    gateway = cluster.gateways[0]
+    (deleted, _), (app, _) = sleeping_app(cluster), sleeping_app(cluster)
+    start_on_wake(cluster, backend, app)
+    assert gateway.internal(f"/api/v3/apps/{deleted}", "DELETE")[0] < 300
+    assert gateway.internal(f"/api/v3/apps/{app}", "PATCH", {"sleep_after": None})[0] == 200
+    wait_for_state(gateway, app, "live")
+    assert (backend.events(app), backend.events(deleted)) == (["app.wanted"], [])
 
 
 def test_every_app_shows_its_last_visit_at_any_gateway_after_a_restart(cluster: Cluster) -> None:
