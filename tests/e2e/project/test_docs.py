@@ -588,7 +588,8 @@ def test_readiness_components_are_documented() -> None:
         reported |= {
             text.partition(":")[0] for text in literals(source) if re.match(r"\w+: ?", text)
         }
-    assert reported == set(first_column_names(section("operations/gateways.md", "## Readiness")))
+    text = section("reference/gateway-states.md", "## Causes of unreadiness")
+    assert reported == set(first_column_names(text))
 
 
 def test_each_problem_has_a_section() -> None:
@@ -604,13 +605,13 @@ def test_dashboard_help_is_up_to_date() -> None:
 
 def test_snapshot_errors_are_documented() -> None:
     """Every reason for rejecting a snapshot is documented."""
-    text = section("operations/gateways.md", "## Data on disk")
-    assert set(FileRejectReason) == set(first_column_names(text.partition("### Rejected files")[2]))
+    text = section("reference/gateway-states.md", "## Rejected files")
+    assert set(FileRejectReason) == set(first_column_names(text))
 
 
 def test_phases_and_fixed_settings_are_described() -> None:
     """Shutdown phases and settings that cannot be reloaded are documented."""
-    text = section("operations/gateways.md", "## Reload, restart or stop a gateway")
+    text = read("reference/gateway-states.md")
     assert [phase for phase in Phase if f"`{phase}`" not in text] == []
     for place in restart_only_settings(settings_model()):
         name = ".".join(place)

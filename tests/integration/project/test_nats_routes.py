@@ -79,7 +79,7 @@ def example(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Example]:
             )
             server_config = server_config.replace("/var/lib/nats", str(folder / name))
             if name == NAMES[0]:
-                origin = code_blocks("docs/operations/gateways.md", "leafnodes")[0]
+                origin = code_blocks("docs/operations/manual-setup.md", "leafnodes")[0]
                 server_config += origin.replace("0.0.0.0:7422", f"127.0.0.1:{leaf_port}")
             servers.append(stack.enter_context(Nats(install(server_config, folder, name))))
         seed = (folder / "gateway.seed").read_text()
@@ -111,7 +111,7 @@ async def test_the_example_forms_a_cluster(example: Example) -> None:
 
 
 def leaf_config(example: Example) -> str:
-    remote = code_blocks("docs/operations/gateways.md", "leafnodes")[1]
+    remote = code_blocks("docs/operations/manual-setup.md", "leafnodes")[1]
     return remote.replace("nats-1:7422", f"localhost:{example.leaf_port}")
 
 
