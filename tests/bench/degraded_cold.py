@@ -19,7 +19,7 @@ from tests.bench import report, rounds
 from tests.bench.degraded_app import PAGE
 from tests.bench.degraded_stage import VISITOR_ADDRESSES, Machines
 from tests.bench.failover_stage import DOMAIN
-from tests.bench.publish import RECOVERY_PAGE
+from tests.bench.publish import METHODS_PAGE
 from tests.bench.stats import Spread
 from tests.chaos.installation import retry
 from tests.support.machines.internet import Internet, run_internet
@@ -222,4 +222,4 @@ def table(results: Results) -> str:
 
 def write_results(root: Path, results: Results, conditions: str) -> None:
     """Update the page, in the repository at `root`."""
-    rounds.write_section(root, "cold-hosts", table(results), conditions, page=RECOVERY_PAGE)
+    rounds.write_section(root, "cold-hosts", table(results), conditions, page=METHODS_PAGE)

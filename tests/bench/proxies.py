@@ -352,7 +352,7 @@ def previous_version(site: Site) -> Launch:
     checkout = os.environ.get("BENCH_BEFORE")
     if checkout is None or not Path(checkout, ".venv/bin/python").exists():
         raise MissingDependency(
-            "set BENCH_BEFORE to the checkout to compare with; see docs/operations/results.md"
+            "set BENCH_BEFORE to the checkout to compare with; see docs/internals/benchmarks.md"
         )
     return from_checkout(site, Path(checkout).resolve())
 

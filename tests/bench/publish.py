@@ -18,7 +18,7 @@ from tests.bench.stats import Row
 DATA = "docs/assets/performance.json"
 CHART = "docs/assets/performance.svg"
 PAGE = "docs/operations/results.md"
-RECOVERY_PAGE = "docs/operations/results.md"
+METHODS_PAGE = "docs/internals/benchmarks.md"
 README = "README.md"
 
 Key = tuple[str, str]

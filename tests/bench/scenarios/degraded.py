@@ -21,7 +21,7 @@ from tests.bench.degraded_load import DETECTION_SECONDS, Visitors
 from tests.bench.degraded_stage import FAULTS, PORTS, App, Stage
 from tests.bench.failover_stage import DOMAIN, PROGRAMS
 from tests.bench.load import ROOT
-from tests.bench.publish import RECOVERY_PAGE
+from tests.bench.publish import PAGE
 from tests.bench.stats import Spread
 from tests.support.machines.internet import can_create_namespaces, run_internet
 
@@ -113,7 +113,7 @@ def write_results(root: Path, results: Results, conditions: str) -> None:
     """Write the chart and update the page, in the repository at `root`."""
     (root / _CHART).write_text(_svg(results))
     chart = f"![{_TITLE}](../assets/degraded.svg)"
-    rounds.write_section(root, "degraded", chart, _tables(results), conditions, page=RECOVERY_PAGE)
+    rounds.write_section(root, "degraded", chart, _tables(results), conditions, page=PAGE)
 
 
 def _parse(argv: Sequence[str]) -> argparse.Namespace:

@@ -27,7 +27,7 @@ from tests.bench.failover_impact import (
 from tests.bench.failover_load import Load
 from tests.bench.failover_stage import DOMAIN, EAST, GATEWAYS, Stage, require_simulated_machines
 from tests.bench.load import ROOT
-from tests.bench.publish import RECOVERY_PAGE
+from tests.bench.publish import PAGE
 from tests.bench.stats import Spread
 from tests.support.machines.internet import run_internet
 
@@ -166,7 +166,7 @@ def _table(results: Results) -> str:
 
 def write_results(root: Path, results: Results, conditions: str) -> None:
     """Update the performance page in the repository at `root`."""
-    rounds.write_section(root, "failover", _table(results), conditions, page=RECOVERY_PAGE)
+    rounds.write_section(root, "failover", _table(results), conditions, page=PAGE)
 
 
 def main(argv: Sequence[str]) -> int:

@@ -136,5 +136,7 @@ def main(argv: Sequence[str]) -> int:
     if len(results) < len(features):
         return 1
     if args.chart:
-        rounds.write_section(ROOT, "features", table(results), conditions, page=publish.PAGE)
+        rounds.write_section(
+            ROOT, "features", table(results), conditions, page=publish.METHODS_PAGE
+        )
     return 0

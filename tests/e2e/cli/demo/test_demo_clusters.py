@@ -36,7 +36,7 @@ pytestmark = pytest.mark.timeout(300)
 
 IDS = ["east", "north", "west"]
 FAILOVER = "x-failover-cluster"
-DESIGN_PAGE = "internals/architecture.md"
+ARCHITECTURE_PAGE = "internals/architecture.md"
 
 
 @pytest.fixture(scope="module")
@@ -205,7 +205,7 @@ def wait_for_output(demo: Demo, line: str, pattern: str) -> None:
 
 
 @pytest.mark.needs("curl")
-def test_the_commands_on_the_design_page(demo: Demo) -> None:
+def test_the_commands_on_the_architecture_page(demo: Demo) -> None:
     """The last two commands stop hosts, so the test of failover runs them."""
     patterns = (
         r"west-1 +healthy .*127\.0\.0\.1.*\nwest-2 +healthy .*tunnel",
@@ -217,7 +217,7 @@ def test_the_commands_on_the_design_page(demo: Demo) -> None:
         "NOERROR, flags: aa",
         r"(?s)REFUSED.* queries left in the daily quota",
     )
-    for command, pattern in zip(Guide(DESIGN_PAGE).remaining[:-2], patterns, strict=True):
+    for command, pattern in zip(Guide(ARCHITECTURE_PAGE).remaining[:-2], patterns, strict=True):
         wait_for_output(demo, command.line, pattern)
 
 
@@ -286,7 +286,7 @@ def test_reads_fail_over_while_the_owners_hosts_are_down(demo: Demo) -> None:
     """Writes never fail over, and SIGUSR1 restarts only the stopped processes."""
     facts = demo.manifest()
     hosts = facts["clusters"][2]["pids"]["hosts"].values()
-    kill, read = Guide(DESIGN_PAGE).remaining[-2:]
+    kill, read = Guide(ARCHITECTURE_PAGE).remaining[-2:]
     demo.type(kill.line.replace("HOST_PIDS", " ".join(map(str, hosts))))
     wait_until(lambda: not any(map(alive, hosts)))
     wait_until(lambda: _cluster_of(demo) != ("west", None))
