@@ -21,8 +21,8 @@ from tests.support.paths import REPO
 
 @pytest.fixture
 def root(tmp_path: Path) -> Path:
-    (tmp_path / "docs/operations").mkdir(parents=True)
-    for page in (publish.RECOVERY_PAGE, growth_machines.PAGE):
+    for page in (publish.PAGE, publish.METHODS_PAGE):
+        (tmp_path / page).parent.mkdir(parents=True)
         shutil.copy(REPO / page, tmp_path / page)
     (tmp_path / "docs/assets").mkdir()
     return tmp_path
@@ -34,15 +34,12 @@ def test_every_round_measures_every_proxy() -> None:
     assert results == {"ours": [0, 2, 4], "nginx": [1, 3, 5]}
 
 
-def test_failover_is_the_first_table_and_shows_rounds_without_a_recovery(root: Path) -> None:
+def test_failover_shows_rounds_without_a_recovery(root: Path) -> None:
     good = Impact(recovery=4, failed_reads=0, failed_writes=math.inf, slowest=4.12)
     runs = [good, replace(good, recovery=math.inf, failed_reads=7), replace(good, recovery=5)]
     failover.write_results(root, {"A region is lost": runs}, "The method.")
-    rows = [
-        line
-        for line in (root / publish.RECOVERY_PAGE).read_text().splitlines()
-        if line.startswith("|")
-    ]
+    section = (root / publish.PAGE).read_text().partition("<!-- failover: begin -->")[2]
+    rows = [line for line in section.splitlines() if line.startswith("|")]
     assert rows[2] == "| A region is lost | 5.0 (4.0 to > 110) | 0 (0 to 7) | all | 4.1 |"
 
 
@@ -62,7 +59,7 @@ def test_degraded_shows_every_row_even_if_another_proxy_wins(root: Path) -> None
     apps = [App(fault, rate) for fault in FAULTS for rate in (10, 1)]
     results = {(app, proxy): runs[proxy] for app in apps for proxy in runs}
     degraded.write_results(root, results, "The method.")
-    page = (root / publish.RECOVERY_PAGE).read_text()
+    page = (root / publish.PAGE).read_text()
     assert page.count("| 3.0% (2.0 to 9.0) | 0.0% | 50.0% |") == len(apps)
     labels = list(ET.parse(root / "docs/assets/degraded.svg").getroot().itertext())
     assert labels.count("3.0%") == labels.count("50.0%") == len(apps)
@@ -72,7 +69,7 @@ def test_cold_hosts_are_shown_with_and_without_avoidance(root: Path) -> None:
     runs = {True: [[0.2, 0.2, 0.2, 3.0]], False: [[0.2, 0.2, 3.0, math.inf]]}
     results = {app: runs[app.avoids_bad_hosts] for app in degraded_cold.APPS}
     degraded_cold.write_results(root, results, "The method.")
-    page = (root / publish.RECOVERY_PAGE).read_text()
+    page = (root / publish.METHODS_PAGE).read_text()
     for title in ("Scaling out", "Rolling reload"):
         assert f"| {title} | 0.0% | 25.0% | 3.0 s |" in page
         assert f"| {title}, with `--avoid-bad-hosts no` | 25.0% | 50.0% | 15.0 s |" in page
