@@ -55,6 +55,7 @@ from smartgw.proxy.plugins.caching import made_private
 from smartgw.proxy.readmission import AdmittedRequest
 from smartgw.proxy.response_headers import ResponseHeaders, is_private
 from smartgw.proxy.selection import Selector
+from smartgw.proxy.sleep import is_served_by_plugin
 from smartgw.proxy.targets import Targets
 from smartgw.proxy.trace_environment import collector_url
 from smartgw.proxy.usage_meter import UsageMeter
@@ -270,6 +271,9 @@ class Proxy(ExchangeHandler):
 
     def send_answer(self, exchange: Exchange) -> None:
         """Send the response that a plugin or a status upstream has generated."""
+        vhost = exchange.vhost
+        if vhost is not None and vhost.config.depends_on_visits and is_served_by_plugin(exchange):
+            self.targets.visits.add(vhost.app_id, exchange)
         status, lines, body = self._plugins.answer(exchange)
         self.answer(exchange, status, lines, body, close=False)
 

@@ -53,6 +53,15 @@ def is_navigation(exchange: Exchange) -> bool:
     return first_value(request.lines, b"upgrade-insecure-requests") is not None
 
 
+def is_served_by_plugin(exchange: Exchange) -> bool:
+    """Return whether a plugin responds for the app, as with a redirect, and not as a guard."""
+    routed = exchange.routed
+    if routed is None or routed.answer is None or not routed.plugins:
+        return False
+    answer = routed.answer
+    return not (answer.is_sign_in or answer.cause or 400 <= answer.status < 500)
+
+
 class OpenVisits:
     """The requests to apps that sleep or expire. Each is a visit for as long as it is open."""
 

@@ -10,8 +10,8 @@ import pytest
 from smartgw.cli.main import main
 from smartgw.control.api.responses import rfc3339
 from tests.support.api import issuer
-from tests.support.gateways.gateway import wait_until
-from tests.support.gateways.password_apps import RULE
+from tests.support.gateways.gateway import BASE_DOMAIN, wait_until
+from tests.support.gateways.password_apps import RULE, Client
 from tests.support.gateways.tenant_gateways import Platform, run_platform
 
 PAST = "2020-01-01T00:00:00Z"
@@ -19,7 +19,8 @@ PAST = "2020-01-01T00:00:00Z"
 
 @pytest.fixture(scope="module")
 def platform() -> Iterator[Platform]:
-    with run_platform(hostnames=["api.test"]) as platform:
+    proxy = {"trusted_proxies": ["127.0.0.1/32"]}
+    with run_platform(hostnames=["api.test"], proxy=proxy) as platform:
         yield platform
 
 
@@ -101,6 +102,26 @@ def test_an_app_stays_while_another_needs_it(platform: Platform) -> None:
     platform.call_ok("PATCH", "apps/back", {"expires_at": soon()})
     wait_until(lambda: "needed by rules of app front" in problem(platform))
     platform.call_ok("PATCH", "apps/back", {"expires_at": None})
+
+
+def test_a_plugins_response_is_a_visit_but_a_guards_is_not(platform: Platform) -> None:
+    plugins = {"page": {"respond": {"status": 200}}, "locked": {"sign_in": RULE}}
+    platform.call_ok(
+        "POST",
+        "changes?wait=30",
+        {
+            "apps": {"page": {"expire_after": 3}, "locked": {"expire_after": 4}},
+            "rules": {app_id: {"plugins": [plugin]} for app_id, plugin in plugins.items()},
+        },
+    )
+    browser = Client(platform.gateway)
+
+    def visit_until_the_locked_app_has_expired() -> bool:
+        assert browser.send(f"https://page.{BASE_DOMAIN}/").status == 200
+        return browser.send(f"https://locked.{BASE_DOMAIN}/", "Accept: text/html").status == 404
+
+    wait_until(visit_until_the_locked_app_has_expired)
+    assert exists(platform, "page")
 
 
 def test_an_expired_link_is_removed(platform: Platform) -> None:
