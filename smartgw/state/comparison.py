@@ -17,6 +17,7 @@ import asyncio
 import contextlib
 import json
 import logging
+import math
 import secrets
 import time
 from collections.abc import Iterable
@@ -30,7 +31,7 @@ from smartgw.state import jetstream
 from smartgw.state.buckets import RESTORE_KEY, BucketKind
 from smartgw.state.config_state import KeyValueEntry
 from smartgw.state.jetstream import Bucket, JetStreamError
-from smartgw.state.keyvalue import KeyValue, NatsRequester
+from smartgw.state.keyvalue import KeyValue
 from smartgw_hosts.nats_client.client import NatsUnavailable
 
 SAMPLE_SIZE: Final = 128
@@ -78,13 +79,11 @@ class BucketComparison:
 
     def __init__(
         self,
-        requests: NatsRequester,
         kv: KeyValue,
         kind: BucketKind,
         copy: LocalCopy,
         file: Path | None,
     ) -> None:
-        self._requests = requests
         self._kv = kv
         self._kind = kind
         self._copy = copy
@@ -126,12 +125,12 @@ class BucketComparison:
 
     def observe(self, entry: KeyValueEntry, headers: bytes, stored_at: float) -> None:
         """Note a delivered write, which the bucket stored at the Unix time `stored_at`."""
+        self._markers.pop(entry.key, None)
         if entry.value is None:
             self._markers[entry.key] = jetstream.expiry(headers, stored_at)
             # A marker that the next process does not know could hide the loss of a record.
             self._file.save_soon(self._hints, interval=_SAVE_INTERVAL)
         else:
-            self._markers.pop(entry.key, None)
             self._puts += entry.revision > self._counted_revision
         self._latest.pop(entry.key, None)
         self._latest[entry.key] = entry.revision
@@ -144,6 +143,10 @@ class BucketComparison:
     def latest_keys(self) -> Iterable[str]:
         """The keys of the last delivered writes."""
         return self._latest.keys()
+
+    def lasting_markers(self) -> list[str]:
+        """Return the keys whose deletion markers never expire, roughly oldest first."""
+        return [key for key, expiry in self._markers.items() if expiry == math.inf]
 
     def require_full_read(self) -> None:
         """Fail every comparison until the bucket has been read again."""
@@ -246,9 +249,7 @@ class BucketComparison:
 
     async def _check_record(self, key: str, bucket: Bucket) -> None:
         """Compare a record with a random replica's, unless it has been written meanwhile."""
-        subject = jetstream.direct_get_subject(self._kv.name, key)
-        response = await self._requests.request(subject, timeout=self._kv.timeout)
-        entry, expiry = jetstream.last_write(key, response.payload, response.headers)
+        entry, expiry = await self._kv.last_write(key)
         if max(self._latest.get(key, 0), entry.revision if entry else 0) > bucket.revision:
             return
         is_deleted = entry is None or entry.value is None

@@ -25,6 +25,8 @@ DELETE_MARKER_TTL: Final = 14 * 86_400
 """How long a deletion marker is kept if the bucket supports expiry (NATS 2.11 and later). A gateway
 that was offline for longer discovers the deletion with a full read.
 """
+DELETED_HISTORY_SECONDS: Final = 30 * 86_400
+"""The least time for which a deletion that can be rolled back keeps the record's versions."""
 MAX_MESSAGE_BYTES: Final = 65_536
 DELETION: Final = {"KV-Operation": "DEL"}
 
@@ -218,18 +220,12 @@ def direct_get_subject(bucket: str, key: str) -> str:
     return f"$JS.API.DIRECT.GET.{stream(bucket)}.{subject(bucket, key)}"
 
 
-def direct_entry(key: str, payload: bytes, headers: bytes) -> KeyValueEntry | None:
-    """Parse the response to a direct get. Return None if the key has no value.
+def last_write(key: str, payload: bytes, headers: bytes) -> tuple[KeyValueEntry | None, float]:
+    """Parse the response to a direct get: the write, if any, and the Unix time of its expiry.
 
     Raises:
         JetStreamError: The response is an error.
     """
-    entry, _ = last_write(key, payload, headers)
-    return None if entry is None or entry.value is None else entry
-
-
-def last_write(key: str, payload: bytes, headers: bytes) -> tuple[KeyValueEntry | None, float]:
-    """Like `direct_entry`, but also return a deletion, and the Unix time of the write's expiry."""
     code, text = status(headers) or (0, "")
     if code == _NO_VALUE:
         return None, 0.0

@@ -212,11 +212,15 @@ class KeyValue:
 
     async def get(self, key: str) -> KeyValueEntry | None:
         """Return the current entry of a key, or None if the key has no value."""
-        stream = jetstream.stream(self.name)
-        subject = f"$JS.API.DIRECT.GET.{stream}.{jetstream.subject(self.name, key)}"
+        entry, _ = await self.last_write(key)
+        return None if entry is None or entry.value is None else entry
+
+    async def last_write(self, key: str) -> tuple[KeyValueEntry | None, float]:
+        """Like `get`, but also return a deletion, and the Unix time of the write's expiry."""
+        subject = jetstream.direct_get_subject(self.name, key)
         with self._guard(subject):
             delivery = await self._requests.request(subject, timeout=self.timeout)
-            return jetstream.direct_entry(key, delivery.payload, delivery.headers)
+            return jetstream.last_write(key, delivery.payload, delivery.headers)
 
     async def put(
         self,

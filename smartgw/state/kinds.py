@@ -114,7 +114,8 @@ class Kind[R]:
         is_part: Whether these records only support other records, like the chunks of a large one.
             Writing them has no effect by itself, and is not attributed to an author.
         history: How long the bucket keeps earlier versions. `kept` allows a deletion to be rolled
-            back.
+            back, until `pruning.py` discards the record's versions.
+        prunes_deletions: False if other code relies on finding a deletion, however old it is.
         versioned: False for gateway bookkeeping records, which bundles and checksums omit.
         is_restored: Given a key, returns False if the record says which machines are trusted. A
             restore keeps the current ones, because earlier ones could readmit a removed machine.
@@ -148,13 +149,14 @@ class Kind[R]:
     parts: Callable[[R], Iterable[str]] = lambda _: ()
     is_part: bool = False
     history: Literal["none", "until_deleted", "kept"] = "until_deleted"
+    prunes_deletions: bool = True
     versioned: bool = True
     is_restored: Callable[[str], bool] = lambda _: True
     credential: Callable[[R], Credential | None] | None = None
     map_secrets: Callable[[R, SecretMapper], R] | None = None
 
 
-_UNKNOWN: Final = Kind(prefix="", model=object, key=str)
+_UNKNOWN: Final = Kind(prefix="", model=object, key=str, prunes_deletions=False)
 """Supplies the defaults for keys that a newer version has written."""
 _codec: Final[Callable[[type], Codec[Any]]] = cache(Codec)
 _BY_PREFIX: Final[dict[str, Kind[Any]]] = {}

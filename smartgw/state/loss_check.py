@@ -66,7 +66,7 @@ class LossCheck:
         self._missing: Set[str] = frozenset()
         self._complete_revision = min(complete_revision, copy.revision)
         self._later_writes = 0
-        self._expiry_cutoff = now - jetstream.DELETE_MARKER_TTL
+        self._now = now
 
     @classmethod
     def of(cls, copy: ConfigState, complete_revision: int, now: float) -> LossCheck | None:
@@ -110,7 +110,7 @@ class LossCheck:
             self._is_forked |= stored.digest_part != digest_part
         elif write.replaces:
             self._is_forked |= write.replaces < stored.revision
-        elif write.replaces == 0 and kind_at(write.key).history == "kept":
+        elif write.replaces == 0 and self._would_find_deletion(write.key):
             # The record was created again, so a complete history would show its deletion first.
             self._is_forked |= bucket_revision - write.revision + 1 < BucketKind.STATE.history
 
@@ -146,7 +146,7 @@ class LossCheck:
         unseen_writes = bucket_revision - self._complete_revision - self._later_writes
         may_have_expired = 0 < len(missing) <= unseen_writes and self._is_older_than_markers
         if may_have_expired:
-            return {key for key in missing if kind_at(key).history == "kept"}
+            return set(filter(self._would_find_deletion, missing))
         return missing
 
     def record_missing(self, keys: Set[str]) -> None:
@@ -182,10 +182,23 @@ class LossCheck:
         self._is_forked |= is_reused
         return is_reused
 
+    def _would_find_deletion(self, key: str) -> bool:
+        """Return whether the bucket must still have any deletion of a key that the copy missed."""
+        return kind_at(key).history == "kept" and not self._is_older_than_history
+
+    @cached_property
+    def _is_older_than_history(self) -> bool:
+        # A pruned deletion stays for `DELETE_MARKER_TTL` more, which allows for wrong clocks.
+        return self._is_older_than(jetstream.DELETED_HISTORY_SECONDS)
+
+    def _is_older_than(self, seconds: float) -> bool:
+        cutoff = self._now - seconds
+        return all(stored.time < cutoff for _, stored in self.copy.records.items())
+
     @cached_property
     def _last_write_time(self) -> float:
         return max(stored.time for _, stored in self.copy.records.items())
 
     @property
     def _is_older_than_markers(self) -> bool:
-        return all(stored.time < self._expiry_cutoff for _, stored in self.copy.records.items())
+        return self._is_older_than(jetstream.DELETE_MARKER_TTL)

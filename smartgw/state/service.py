@@ -26,6 +26,7 @@ RESYNC_SECONDS = 300.0
 """The interval between comparisons of the state with the bucket, which find missed changes."""
 WRITE_CHECK_SECONDS = 5.0
 """The interval between checks that a change could be stored."""
+_PRUNE_SECONDS = 3_600.0
 
 type NatsFactory = Callable[[Callable[[bool], None]], NatsClient]
 
@@ -224,6 +225,7 @@ class SharedState(SyncedState):
         await super().start()
         self._tasks.when(self._unsaved, self._save_changes, name="state saving")
         self._tasks.supervise(self._check_writes, name="write checks")
+        self._tasks.every(_PRUNE_SECONDS, self.store.prune_history, name="history pruning")
         await self._nats.start()
 
     async def stop(self) -> None:

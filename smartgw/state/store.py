@@ -10,7 +10,7 @@ import heapq
 import time
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
@@ -48,6 +48,7 @@ from smartgw.state.problems import (
     HOSTNAME_CONFLICT,
     NATS_DEGRADED,
 )
+from smartgw.state.pruning import prune_deletions
 from smartgw.state.quorum import TOO_FEW_SERVERS, LostQuorum
 from smartgw.state.tenant_queue import TenantQueue
 from smartgw.state.view import OnChange, StateCache
@@ -347,6 +348,11 @@ class JetStreamStore:
         else:
             self._write_error = ""
             self._has_probe_failed = self._is_storage_suspect = False
+
+    async def prune_history(self) -> None:
+        """Discard the versions of records that were deleted long ago. Call it regularly."""
+        with suppress(NatsUnavailable, JetStreamError):  # the next call continues
+            await prune_deletions(self._follower, self._writer)
 
     # ---- writing ----
 

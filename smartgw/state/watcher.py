@@ -265,7 +265,7 @@ class BucketFollower:
         self._sink = sink
         self._comparison: BucketComparison | None = None
         if copy is not None:
-            self._comparison = BucketComparison(requests, self.kv, kind, copy, hints_file)
+            self._comparison = BucketComparison(self.kv, kind, copy, hints_file)
         self._name = bucket
         self._replicas = replicas
         self._reconcile = reconcile
@@ -298,6 +298,10 @@ class BucketFollower:
     def behind(self) -> bool:
         """Whether the bucket may have writes that have not been received yet."""
         return self._tail is None or self._tail.pending > 0 or bool(self._tail.held)
+
+    def lasting_markers(self) -> list[str]:
+        """See `BucketComparison.lasting_markers`."""
+        return [] if self._comparison is None else self._comparison.lasting_markers()
 
     def start(self) -> None:
         """Start watching the bucket in the background."""

@@ -141,6 +141,7 @@ KINDS: Final = (
         describe="deleted tenant {}".format,
         effects=_marker_effects,
         keep_closed=keep_deletion,
+        prunes_deletions=False,  # see `was_deleted_after`
         is_part=True,
     ),
     LinkedKind(

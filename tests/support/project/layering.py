@@ -85,8 +85,8 @@ DOES_IO = _patterns("""
     smartgw.proxy.plugins: login_services password_checks password_failures rate_limit runner
     smartgw.proxy.plugins.python: interpreter process
     smartgw.settings: gateway keys load sections values
-    smartgw.state: comparison disk_cache keyvalue lease nats_connection predecessor service store
-        tenant_queue view watcher writer
+    smartgw.state: comparison disk_cache keyvalue lease nats_connection predecessor pruning service
+        store tenant_queue view watcher writer
     smartgw.state.disk: folder
     smartgw.telemetry: detect_runtime recent_requests
     smartgw_certs: account dns_provider lexicon_process system_trust
