@@ -1,13 +1,13 @@
 """The memory and disk space that expired previews leave behind.
 
-Each preview is private, has a join token and a link, gets one request, and then expires.
+Each preview is private, gets one request and expires. Every tenth has a join token and a link.
 """
 
 import argparse
 import time
 from collections import Counter
-from concurrent.futures import ThreadPoolExecutor
-from functools import partial
+from collections.abc import Iterable
+from itertools import batched
 from pathlib import Path
 
 from smartgw.proxy.plugins.scrypt import hash_password
@@ -16,37 +16,51 @@ from tests.support.gateways.gateway import BASE_DOMAIN, wait_until
 from tests.support.gateways.tenant_gateways import Platform, run_platform
 
 _WARM_UP = 250
-"""Enough previews to fill the history of changes."""
+_BATCH_SIZE = 250
+_ROUND_SIZE = 1_000
+"""Comparing the rounds tells what keeps growing from what has only filled up."""
+_MIB = 1 << 20
 _SETTLING_SECONDS = 12
 """Long enough for the usage and the saved state to be written."""
 
 
-def _preview(platform: Platform, number: int) -> None:
-    path = f"apps/pr-{number}"
-    platform.call_ok("PUT", path, {"policy": "team", "expire_after": 3})
-    platform.call_ok("POST", f"{path}/join-tokens", {})
-    platform.call_ok("POST", f"{path}/links", {})
-    platform.gateway.request(f"pr-{number}.{BASE_DOMAIN}", "/hooks")
+def _run_previews(platform: Platform, numbers: Iterable[int]) -> None:
+    def put(app_ids: Iterable[str], **fields: int) -> None:
+        apps = {app_id: {"policy": "team", **fields} for app_id in app_ids}
+        platform.call_ok("POST", "changes?wait=30", {"apps": apps})
 
-
-def _run_previews(platform: Platform, numbers: range) -> None:
-    with ThreadPoolExecutor(2) as pool:
-        list(pool.map(partial(_preview, platform), numbers))
-    wait_until(lambda: not platform.call_ok("GET", "apps?limit=1")["apps"])
+    for batch in batched((f"pr-{number}" for number in numbers), _BATCH_SIZE, strict=False):
+        put(batch)
+        for app_id in batch[::10]:
+            platform.call_ok("POST", f"apps/{app_id}/join-tokens", {})
+            platform.call_ok("POST", f"apps/{app_id}/links", {})
+        for app_id in batch:
+            platform.gateway.request(f"{app_id}.{BASE_DOMAIN}", "/hooks")
+        put(batch, expire_after=1)
+        wait_until(lambda: not platform.call_ok("GET", "apps?limit=1")["apps"], timeout=300)
     time.sleep(_SETTLING_SECONDS)
 
 
-def _sizes(platform: Platform) -> Counter[str]:
-    """Return the memory of the processes, and the size of each bucket and saved file, in KiB."""
-    sizes = Counter[str]()
+def _sizes(platform: Platform) -> dict[str, int]:
+    """Return the bytes of memory and disk, with usage and history apart from the rest."""
+    files = Counter[str]()
     for folder in (platform.folder, platform.gateway.folder):
         for path in filter(Path.is_file, folder.rglob("*")):
             parts = path.relative_to(folder).parts
             name = next((part for part in parts if part.startswith("KV_")), "/".join(parts[:2]))
-            sizes[f"disk: {name}"] += (path.stat().st_size + 512) >> 10
-    sizes["memory: gateway"] = int(memory(platform.gateway.pid).pss * 1024)
-    sizes["memory: NATS"] = int(memory(platform.cluster.nats.pid).pss * 1024)
-    return sizes
+            files[name] += path.stat().st_size
+    records = sum(len(key) + len(value) for key, value in platform.stored_values().items())
+    bucket = f"KV_{platform.cluster.bucket_of(platform.gateway).name}"
+    control = memory(platform.gateway.pid, descendants=False).pss
+    return {
+        "memory: control process": int(control * _MIB),
+        "memory: worker": int((memory(platform.gateway.pid).pss - control) * _MIB),
+        "memory: NATS": int(memory(platform.cluster.nats.pid).pss * _MIB),
+        "disk: current records": records,
+        "disk: history of records": files.pop(bucket) - records,
+        "disk: usage, and the list of changes": files.pop(f"{bucket}-usage"),
+        **{f"disk: {name}": size for name, size in sorted(files.items())},
+    }
 
 
 def main(argv: list[str]) -> int:
@@ -59,9 +73,10 @@ def main(argv: list[str]) -> int:
         platform.call_ok("PUT", "policies/team", {"plugins": [{"sign_in": sign_in}]})
         _run_previews(platform, range(-_WARM_UP, 0))
         before = _sizes(platform)
-        _run_previews(platform, range(count))
-        after = _sizes(platform)
-        for name in sorted(name for name in after if after[name] != before[name]):
-            print(f"{name:50} {before[name]:>10,} KiB {after[name]:>10,} KiB")
-        print("records:", dict(Counter(key.partition(".")[0] for key in platform.stored_values())))
+        for numbers in batched(range(count), _ROUND_SIZE, strict=False):
+            _run_previews(platform, numbers)
+            print(f"After {numbers[-1] + 1:,} previews:")
+            for name, size in _sizes(platform).items():
+                if size != (old := before.get(name, 0)):
+                    print(f"  {name:40} {old / _MIB:6.1f} MiB {size / _MIB:6.1f} MiB", flush=True)
     return 0
