@@ -50,6 +50,10 @@ LIST_PAGE_SIZE = 1000
 OMITTED = sentinel("OMITTED")
 """In an update, leaves a field's value to the gateway."""
 UPDATE_ATTEMPTS = 10
+_DERIVED_FIELDS = frozenset(
+    ("etag", "created_at", "updated_at", "last_visited_at", "served", "status", "access")
+)
+"""The fields that an update does not report as changes, because nobody has set them."""
 MAX_CONCURRENT = 8
 """The maximum number of gateways that a command queries concurrently."""
 NO_CONNECTION = "no_connection"
@@ -626,11 +630,7 @@ class ApiClient:
                 break
         if answer.status != 200:
             return answer
-        shown = [
-            field
-            for field in before
-            if field not in ("etag", "updated_at", "served", "status", "access")
-        ]
+        shown = [field for field in before if field not in _DERIVED_FIELDS]
         lines = [
             line
             for field in shown

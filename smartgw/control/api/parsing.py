@@ -137,7 +137,7 @@ async def read_json_body(
     data = await read_limited(request, MAX_BODY, on_bytes)
     fields = json_object(data)
     # In a handwritten body, a read-only field such as `internal` is a mistake that must not pass.
-    if not fields.keys() & read_only & {"etag", "updated_at"}:
+    if not fields.keys() & read_only & {"etag", "created_at", "updated_at"}:
         return validated(model, data), {}
     data = json.dumps({name: fields[name] for name in fields if name not in read_only}).encode()
     return validated(model, data), {name: fields[name] for name in fields.keys() & read_only}

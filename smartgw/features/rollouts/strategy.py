@@ -17,8 +17,6 @@ _STRATEGIES: Final[Mapping[str, Sequence[tuple[int | str, int]]]] = {
     "canary": ((1, 10),),
 }
 """The (gateways, callers) of each wave except the last, which always covers all traffic."""
-_STAGED_AT_ONE_GATEWAY: Final = ((1, 10), (1, 50))
-"""Otherwise, the rollout would have one wave, and would complete before handling any request."""
 
 
 class RolloutValue(BaseModel):
@@ -140,6 +138,18 @@ class Strategy(RolloutValue, title="RolloutStrategy"):
         return self
 
 
+def adapt_strategy(strategy: Strategy, gateways: Collection[str]) -> Strategy:
+    """Adapt a strategy to the fleet size.
+
+    With only one gateway, `staged` ramps up the percentage of callers instead. Otherwise, the
+    rollout would have a single wave and would complete before handling any requests.
+    """
+    if strategy.strategy != "staged" or len(gateways) != 1:
+        return strategy
+    waves = [Wave(gateways=1, callers=10), Wave(gateways=1, callers=50)]
+    return strategy.model_copy(update={"strategy": None, "waves": waves})
+
+
 def shares_by_wave(
     rollout_id: str, strategy: Strategy, gateways: Collection[str]
 ) -> list[dict[str, int]]:
@@ -151,10 +161,10 @@ def shares_by_wave(
     order = sorted(gateways, key=lambda name: sha256(f"{rollout_id}/{name}".encode()).digest())
     custom_waves = [(wave.gateways, wave.callers) for wave in strategy.waves or ()]
     waves = [dict.fromkeys(order, 0)]
-    planned = _STRATEGIES.get(strategy.strategy or "", custom_waves)
-    if strategy.strategy == "staged" and len(order) == 1:
-        planned = _STAGED_AT_ONE_GATEWAY
-    for selector, callers in (*planned, (order, ALL)):
+    for selector, callers in (
+        *_STRATEGIES.get(strategy.strategy or "", custom_waves),
+        (order, ALL),
+    ):
         before = waves[-1]
         if increases := {
             name: callers for name in _select_gateways(selector, order) if before[name] < callers

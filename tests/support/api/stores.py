@@ -38,6 +38,10 @@ class MemoryStore:
         self.on_write: list[Callable[[], None]] = []
 
     @property
+    def live(self) -> bool:
+        return False  # because there is no connection to NATS
+
+    @property
     def requests(self) -> NoReturn:
         raise StateUnavailable("this store has no other buckets")
 

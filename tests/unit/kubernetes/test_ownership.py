@@ -6,6 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from smartgw.features.apps.api.apps import AppResource, AppWrite
 from smartgw.features.apps.holders import disagreement_of
 from smartgw.kubernetes.compiler import DesiredApp
 from smartgw.kubernetes.ownership import (
@@ -72,3 +73,8 @@ def test_any_name_fits_into_a_label_key() -> None:
     assert names[0] == "eu-1"
     assert len(set(names)) == len(names)
     assert all(holder_name(name) == name for name in names)
+
+
+def test_only_writable_fields_are_written_back() -> None:
+    resource = dict.fromkeys(AppResource.model_fields) | {"labels": {}}
+    assert stored_app(resource, "1").fields.keys() <= AppWrite.model_fields.keys()

@@ -63,7 +63,7 @@ from smartgw.features.rollouts.records import (
 from smartgw.features.rollouts.reports import ReportTracker
 from smartgw.features.rollouts.service import RolloutEvents, Rollouts, advance
 from smartgw.features.rollouts.settings import RolloutsConfig
-from smartgw.features.rollouts.strategy import ALL, Strategy, describe_wave
+from smartgw.features.rollouts.strategy import ALL, Strategy, adapt_strategy, describe_wave
 from smartgw.features.rollouts.writes import (
     check_nothing_opens,
     check_rollout_quota,
@@ -201,11 +201,12 @@ class RolloutsApi(Endpoints, tag="changes"):
             gateways = _choose_gateways(call, rollouts.tracker, strategy, tenants)
             rollout_id, now = next_id(desired), time.time()
             keys = [key for key in rest if kind_of(key) != RULE_PARTS]
+            adapted = adapt_strategy(strategy, gateways)
             created = Rollout(
                 id=rollout_id,
                 created=now,
                 strategy=strategy,
-                progress=initial_progress(rollout_id, strategy, gateways, desired.generation, now),
+                progress=initial_progress(rollout_id, adapted, gateways, desired.generation, now),
                 author=call.service.subject,
                 author_tenants=None if limited_to is None else tuple(sorted(limited_to)),
                 request_id=call.request_id,

@@ -100,6 +100,7 @@ async def test_an_app_is_registered_read_replaced_and_deleted(call: Caller) -> N
     created = await call("PUT", "/api/v3/apps/shop", FULL_APP)
     assert created.status == 201
     assert created.body.pop("updated_at").startswith("20")
+    assert created.body.pop("created_at").startswith("20")
     assert created.body.pop("access")["level"] == "public"
     assert created.body.pop("status")["reason"] == "app_suspended"
     etag = created.body.pop("etag")
@@ -396,7 +397,7 @@ async def test_concurrent_writes_are_atomic(call: Caller) -> None:
     assert len({response.body["etag"] for response in succeeded}) == len(succeeded)
     last = max(call.audit(), key=lambda line: int(line["after"]["etag"].partition("-")[0]))
     stored = (await call("GET", "/api/v3/apps/shop")).body
-    del stored["status"]
+    del stored["status"], stored["created_at"], stored["last_visited_at"]
     assert stored == last["after"]
 
 

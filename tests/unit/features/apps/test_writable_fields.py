@@ -20,6 +20,9 @@ VALUES: dict[str, Any] = {
     "unpinning": True,
     "listener": "office",
     "policy": "staff",
+    "sleep_after": 900,
+    "expires_at": "2030-01-01T00:00:00Z",
+    "expire_after": 86_400,
 }
 """A value other than the default for each field that is not a boolean and has no such example."""
 
