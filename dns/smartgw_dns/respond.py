@@ -110,6 +110,7 @@ class Responder:
         rate: maximum number of similar UDP responses per second and network, 0 for no limit.
 
     Attributes:
+        latest: the catalog that `catch_up` switches to. Any thread may set it.
         slow_packets: the number of packets that missed the fast path.
         unread: the number of unusual UDP packets dropped because the time budget was exhausted.
     """
@@ -118,7 +119,7 @@ class Responder:
         self.rates = ResponseRateLimiter(rate)
         self._secret = secret
         self._wall = wall
-        self._catalog = ZoneCatalog()
+        self._catalog = self.latest = ZoneCatalog()
         # Three caches, each slower but more general than the last. They are keyed by the packet
         # without its id, by the packet without its id and first label, and by the matched entry.
         self._packets: dict[bytes, tuple[bytes, object]] = {}
@@ -137,8 +138,14 @@ class Responder:
 
     @catalog.setter
     def catalog(self, catalog: ZoneCatalog) -> None:
-        self._catalog = catalog
-        self._clear_caches()
+        self.latest = catalog
+        self.catch_up()
+
+    def catch_up(self) -> None:
+        """Serve the `latest` catalog from now on."""
+        if (latest := self.latest) is not self._catalog:
+            self._catalog = latest
+            self._clear_caches()
 
     def udp(self, packet: bytes, address: str) -> bytes | None:
         """Return the response to a UDP packet, or None."""

@@ -187,7 +187,8 @@ class Server:
         return True
 
     def _sweep(self) -> None:
-        """Close idle connections."""
+        """Close idle connections, and let go of a replaced catalog."""
+        self.responder.catch_up()
         self._sweeping = self.loop.call_later(_SWEEP_SECONDS, self._sweep)
         now = self.loop.time()
         for connection in list(self.connections):
@@ -202,6 +203,7 @@ def _reader(sock: socket.socket, responder: Responder, counts: Counts) -> Callab
     respond = responder.udp
 
     def readable() -> None:
+        responder.catch_up()
         slow_limit = responder.slow_packets + _SLOW_PACKETS_PER_ITERATION
         for _ in range(_PACKETS_PER_ITERATION):
             if responder.slow_packets >= slow_limit:
@@ -352,6 +354,7 @@ class _Connection(asyncio.BufferedProtocol):
         server = self._server
         if self not in server.connections:
             return
+        server.responder.catch_up()
         answers: list[bytes] = []
         buffer, at, octets = self._buffer, 0, 0
         slow_limit = server.responder.slow_packets + _SLOW_PACKETS_PER_ITERATION

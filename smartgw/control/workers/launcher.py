@@ -19,6 +19,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Final, NoReturn, Protocol
 
+from smartgw.base.os.loop_thread import UrgentThread
 from smartgw.proxy.worker.channel import CHANNEL_DESCRIPTOR, Descriptors, send_descriptors
 
 _NICENESS: Final = 3
@@ -96,7 +97,8 @@ class ProcessLauncher:
         """Let workers run before this process, including the workers that start later."""
         spawner = self._spawner.submit(threading.get_native_id).result()
         lowered = os.getpriority(os.PRIO_PROCESS, spawner) + _NICENESS
-        for thread in {thread.native_id or 0 for thread in threading.enumerate()} - {spawner}:
+        ordinary = (each for each in threading.enumerate() if not isinstance(each, UrgentThread))
+        for thread in {each.native_id or 0 for each in ordinary} - {spawner}:
             with contextlib.suppress(OSError):  # it has ended, or a sandbox forbids this
                 current = os.getpriority(os.PRIO_PROCESS, thread)
                 os.setpriority(os.PRIO_PROCESS, thread, max(current, lowered))

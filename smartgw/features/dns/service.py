@@ -1,7 +1,8 @@
 """The gateway's DNS server: its zones, sockets and API answers.
 
 The server answers queries only after all zones are loaded and the addresses of their GATEWAYS
-records are known, so that it never denies an existing name. It runs in the control process.
+records are known, so that it never denies an existing name. It runs in the control process, where
+the sockets have their own thread, so that queries do not wait for management work.
 """
 
 import asyncio
@@ -12,8 +13,11 @@ from collections.abc import Iterable, Iterator, Sequence
 from hashlib import blake2b
 from typing import Any, Final
 
+lazy import uvloop
+
 from smartgw.base.os import descriptors
 from smartgw.base.os.executor import BackgroundExecutor
+from smartgw.base.os.loop_thread import LoopThread
 from smartgw.base.wording import summarize_names
 from smartgw.features.dns.catalog import Zones
 from smartgw.features.dns.settings import DnsConfig
@@ -55,7 +59,7 @@ class Nameserver:
         store: Writes zones. None if there is no state store.
         declaring: The zones that have GATEWAYS records, by origin.
         address_source: Provides the addresses of those records. See `refresh_addresses`.
-        responder: Answers DNS packets.
+        responder: Answers the DNS messages that arrive through the API.
         forwarder: Forwards queries to other resolvers. None if forwarding is off.
         resolved: The number of queries answered through the API, by caller role.
     """
@@ -76,7 +80,9 @@ class Nameserver:
         self._stored = ZoneCatalog()
         self._may_answer = store is None
         self.store = None if store is None else ZoneStore(store, self.zones, self.executor)
-        self.responder = Responder(_cookie_secret(identity), dns.response_rate_limit, time.time)
+        secret = _cookie_secret(identity)
+        self.responder = Responder(secret, 0, time.time)
+        self._socket_responder = Responder(secret, dns.response_rate_limit, time.time)
         spare_descriptors = descriptors.auxiliary_file_limit()
         self.forwarder = _forwarder(dns)
         self._lookup_resolvers: list[tuple[str, int]] = []
@@ -90,9 +96,10 @@ class Nameserver:
                 for name in (DNS_UDP, DNS_TCP)
             )
             pairs = list(zip(datagram, stream, strict=True))
-            self._server = Server(
-                self.responder, pairs, connections=min(MAX_TCP_CONNECTIONS, spare_descriptors)
-            )
+            connections = min(MAX_TCP_CONNECTIONS, spare_descriptors)
+            self._server = Server(self._socket_responder, pairs, connections=connections)
+            # Started now, because a later thread would inherit the process's lowered priority.
+            self._thread = LoopThread("dns", uvloop.new_event_loop)
         self._tasks = Tasks()
         self._serving: asyncio.Task[None] | None = None
         self._released = False
@@ -102,7 +109,7 @@ class Nameserver:
         before = self._settings.section(DnsConfig)
         dns = settings.section(DnsConfig)
         self._settings = settings
-        self.responder.rates.configure(dns.response_rate_limit)
+        self._socket_responder.rates.configure(dns.response_rate_limit)
         if dns.resolvers != before.resolvers:
             self.forwarder = _forwarder(dns)
 
@@ -128,11 +135,13 @@ class Nameserver:
         released, self._released = self._released, True
         if not released and self._serving is not None and self._server is not None:
             await asyncio.gather(self._serving, return_exceptions=True)
-            await self._server.stop()
+            await self._thread.run(self._server.stop())
 
     async def stop(self) -> None:
         """Stop the server. Safe to call more than once."""
         await self.release()
+        if self._server is not None:
+            await self._thread.close()
         if self.store is not None:
             await self.store.stop()
         await self.zones.stop()
@@ -155,8 +164,12 @@ class Nameserver:
             if (served := self.catalog.zones.get(origin)) is not None:
                 updated = with_addresses(served, self.address_source)
                 if updated is not served:
-                    self.responder.catalog = self.catalog.changed([updated])
+                    self._publish(self.catalog.changed([updated]))
             await asyncio.sleep(0)
+
+    def _publish(self, catalog: ZoneCatalog) -> None:
+        # A catalog is immutable, so both threads can read it.
+        self.responder.catalog = self._socket_responder.latest = catalog
 
     def _changed(self, stored: ZoneCatalog) -> None:
         changed: list[Zone] = []
@@ -170,7 +183,7 @@ class Nameserver:
             if zone.declared:
                 self.declaring[origin] = zone
         self._stored = stored
-        self.responder.catalog = self.catalog.changed(changed, removed)
+        self._publish(self.catalog.changed(changed, removed))
         if self._may_answer or not self.declaring:
             self.start_answering()
 
@@ -181,7 +194,7 @@ class Nameserver:
             self._serving = self._tasks.once(self._serve(self._server), name="DNS server start")
 
     async def _serve(self, server: Server) -> None:
-        await server.start()
+        await self._thread.run(server.start())
         listen_text = ", ".join(f"{host} port {port}" for host, port in server.addresses)
         _log.info("DNS: serving %d zones at %s", self.zones.count, listen_text)
 
@@ -218,7 +231,7 @@ class Nameserver:
             "errors": {text_of(origin): error for origin, error in self.zones.errors.items()},
             "recursion": self.forwarder is not None,
             "queries": 0 if counts is None else counts.queries_udp + counts.queries_tcp,
-            "limited": self.responder.rates.limited,
+            "limited": self._socket_responder.rates.limited,
             "resolved": dict(self.resolved),
         }
 
@@ -234,7 +247,7 @@ class Nameserver:
         )
         if self._server is not None:
             yield from _wire_families(self._server)
-            limited = self.responder.rates.limited
+            limited = self._socket_responder.rates.limited
             yield counter(
                 "smartgw_dns_rate_limited_total",
                 "DNS responses that exceeded the response rate limit.",
@@ -243,7 +256,7 @@ class Nameserver:
             yield counter(
                 "smartgw_dns_queries_dropped_total",
                 "Unusual DNS packets dropped because the time budget for parsing them was used up.",
-                self.responder.unread,
+                self._socket_responder.unread,
             )
         yield by_label(
             "smartgw_dns_api_queries_total",

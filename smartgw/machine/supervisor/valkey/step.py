@@ -12,6 +12,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
+from smartgw.base.os.loop_thread import LoopThread
 from smartgw.base.os.programs import find_valkey
 from smartgw.features.gateways.records import Machine
 from smartgw.machine.supervisor.services import VALKEY
@@ -19,7 +20,6 @@ from smartgw.machine.supervisor.steps import LocalMachine
 from smartgw.machine.supervisor.valkey.budgets import copy_budgets
 from smartgw.machine.supervisor.valkey.election import Election, Server
 from smartgw.machine.supervisor.valkey.links import Links
-from smartgw.machine.supervisor.valkey.loop_thread import LoopThread
 from smartgw.proxy.limits.redis_connection import RedisConnection, StoreError
 from smartgw_hosts.tasks import Tasks, cancel_and_wait
 from smartgw_hosts.ticks import until_tick

@@ -1,5 +1,6 @@
 """Real gateways serving zones from the shared state (smartgw/features/dns/service.py)."""
 
+import os
 import socket
 import subprocess
 from collections.abc import Iterator
@@ -105,6 +106,16 @@ def test_written_zones_are_served_by_every_gateway(cluster: Cluster) -> None:
     assert str(answer.answer[0][0]) == "192.0.2.9"
     delete(cluster, head_key(wire("z.")))
     wait_until(lambda: address(ports[1]) == "REFUSED")
+
+
+def test_queries_are_answered_at_the_priority_of_traffic(cluster: Cluster) -> None:
+    port = free_port()
+    gateway = cluster.gateway(dns_settings(port))
+    normal = os.getpriority(os.PRIO_PROCESS, gateway.worker_pid)
+    wait_until(lambda: os.getpriority(os.PRIO_PROCESS, gateway.pid) > normal)
+    threads = Path(f"/proc/{gateway.pid}/task").iterdir()
+    [thread] = [each for each in threads if (each / "comm").read_text() == "dns\n"]
+    assert os.getpriority(os.PRIO_PROCESS, int(thread.name)) == normal
 
 
 @pytest.mark.needs("dig")

@@ -11,6 +11,7 @@ from typing import Any
 import dns.asyncquery
 import dns.flags
 import dns.message
+import dns.query
 import dns.rcode
 import dns.rdatatype
 import dns.rrset
@@ -85,6 +86,14 @@ async def test_every_way_of_asking_follows_the_changes_of_a_zone(gateway: InProc
     ):
         await gateway.ok(call, body)
         assert await answers(gateway, "wWw.Example.com") == {expected}, call
+
+
+async def test_queries_do_not_wait_for_the_control_plane(gateway: InProcessGateway) -> None:
+    await gateway.ok("PUT dns/zones/example.net", ZONE)
+    host, port = server_address(gateway)
+    query = dns.message.make_query("example.net", "SOA")
+    for send in (dns.query.udp, dns.query.tcp):  # both block the gateway's event loop
+        assert send(query, host, WAIT_TIMEOUT, port).answer
 
 
 async def test_only_services_reach_the_current_resolvers_and_only_for_other_zones(

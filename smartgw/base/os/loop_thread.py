@@ -1,17 +1,24 @@
-"""A second event loop, for work that must go on while the supervisor waits for its disk."""
+"""A second event loop, for work that must go on while the first one is busy or blocked."""
 
 import asyncio
+import contextlib
 import signal
 import threading
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
+
+
+class UrgentThread(threading.Thread):
+    """A thread that keeps its priority when the control process lowers its own."""
 
 
 class LoopThread:
     """Runs an event loop in its own thread until `close`."""
 
-    def __init__(self, name: str) -> None:
-        self._loop = asyncio.new_event_loop()
-        self._thread = threading.Thread(target=self._run_loop, name=name, daemon=True)
+    def __init__(
+        self, name: str, new_loop: Callable[[], asyncio.AbstractEventLoop] = asyncio.new_event_loop
+    ) -> None:
+        self._loop = new_loop()
+        self._thread = UrgentThread(target=self._run_loop, name=name, daemon=True)
         self._thread.start()
 
     async def run[T](self, work: Coroutine[None, None, T]) -> T:
@@ -19,8 +26,9 @@ class LoopThread:
         return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, self._loop))
 
     async def close(self) -> None:
-        """Cancel the remaining tasks, and end the thread."""
-        self._loop.call_soon_threadsafe(self._loop.stop)
+        """Cancel the remaining tasks, and end the thread. Safe to call more than once."""
+        with contextlib.suppress(RuntimeError):  # the loop is closed
+            self._loop.call_soon_threadsafe(self._loop.stop)
         await asyncio.to_thread(self._thread.join)
 
     def _run_loop(self) -> None:
