@@ -78,7 +78,6 @@ class NatsClient:
         tls: a context, or a function that returns one for each connection attempt.
         deferred: whether `reconfigure` provides the servers later.
         on_state: called on the event loop with the new state after each connect or disconnect.
-        before_batch: called before each batch of messages, so that urgent work can run first.
         pinned: whether to ignore discovered servers and leave the logging of outages to the owner.
         is_local: returns whether an IP address is this machine's. A server that refuses the
             connection there is dialed on loopback, and must have the same certificate.
@@ -96,7 +95,6 @@ class NatsClient:
         credentials: Callable[[], NatsCredentials] | None = None,
         tls: ssl.SSLContext | Callable[[], ssl.SSLContext] | None = None,
         on_state: Callable[[bool], None] | None = None,
-        before_batch: Callable[[], None] | None = None,
         ping_interval: float = PING_INTERVAL,
         timeout: float = 2.0,
         backoff: tuple[float, float] = (0.2, 5.0),
@@ -126,7 +124,6 @@ class NatsClient:
         self._credentials = credentials
         self._tls = tls
         self._on_state = on_state
-        self._before_batch = before_batch
         self._ping_interval = ping_interval
         self._timeout = timeout
         self._dial_timeout = timeout
@@ -148,7 +145,7 @@ class NatsClient:
         self.counters: dict[str, int] = dict.fromkeys(
             ("messages", "drops", "handler_errors", "errors", "dial_failures", "generations"), 0
         )
-        self.queue = NatsQueue(self.counters, self._log, before_batch)
+        self.queue = NatsQueue(self.counters, self._log)
 
     @property
     def addresses(self) -> tuple[str, ...]:
@@ -353,7 +350,7 @@ class NatsClient:
         return None
 
     async def _dial(self, address: NatsAddress, ip: str) -> NatsConnection | None:
-        connection = NatsConnection(self._deliver, self._on_refused, self._before_batch)
+        connection = NatsConnection(self._deliver, self._on_refused)
         try:
             async with asyncio.timeout(3 * self._dial_timeout):
                 await connection.dial(

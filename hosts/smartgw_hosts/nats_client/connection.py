@@ -86,10 +86,6 @@ class _YieldingParser(Parser):
     the server allows, such as a form feed, so any publisher could disconnect every subscriber.
     """
 
-    def __init__(self, client: Client, before_batch: Callable[[], None] | None) -> None:
-        super().__init__(client)
-        self._before_batch = before_batch
-
     def reset(self) -> None:
         super().reset()
         self._unparsed = bytearray()
@@ -98,8 +94,6 @@ class _YieldingParser(Parser):
         for start in range(0, len(data), PARSE_BATCH_BYTES):
             if start:
                 await asyncio.sleep(0)
-            if self._before_batch is not None:
-                self._before_batch()
             self._unparsed += data[start : start + PARSE_BATCH_BYTES]
             await self._parse_complete_operations()
 
@@ -135,10 +129,9 @@ class NatsConnection(Client):
         self,
         deliver: Callable[[str, bytes, bytes, bytes, bytes], None],
         on_refused: Callable[[Exception], None],
-        before_batch: Callable[[], None] | None,
     ) -> None:
         super().__init__()
-        self._ps = _YieldingParser(self, before_batch)
+        self._ps = _YieldingParser(self)
         self._deliver = deliver
         self._on_refused = on_refused
         self.first_error: Exception | None = None

@@ -85,18 +85,11 @@ class QueuedSubscription:
 class NatsQueue:
     """The message queue shared by all `subscriptions`, which are keyed by subject.
 
-    `before_batch` is called before each batch. `counters` must contain `drops` and
-    `handler_errors`. Set `hurry` while no requests are being served to handle messages without
-    pauses.
+    `counters` must contain `drops` and `handler_errors`. Set `hurry` while no requests are being
+    served to handle messages without pauses.
     """
 
-    def __init__(
-        self,
-        counters: dict[str, int],
-        log: RateLimitedLogger,
-        before_batch: Callable[[], None] | None,
-    ) -> None:
-        self._before_batch = before_batch
+    def __init__(self, counters: dict[str, int], log: RateLimitedLogger) -> None:
         self.subscriptions: dict[str, QueuedSubscription] = {}
         self._counters = counters
         self._log = log
@@ -167,8 +160,6 @@ class NatsQueue:
 
     def _run_batch(self) -> None:
         """Handle one batch, and schedule the next."""
-        if self._before_batch is not None:
-            self._run(self._before_batch)
         started_at = now = time.monotonic()
         budget, batch, pause, job_timeout = (
             ITERATION_SECONDS,

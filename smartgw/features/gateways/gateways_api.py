@@ -253,7 +253,7 @@ class GatewaysApi(Endpoints, tag="gateways"):
             healthy = self._is_healthy(status, clusters, gateways)
         # The list must work without the shared state, because it helps to diagnose that.
         if context.store is not None and context.store.age is not None:
-            page = (self._registrations.page(call, "gateways")).body
+            page = self._registrations.page(call, "gateways").body
             gateways += self._remote(call, page["gateways"])
             next_cursor = page["next_cursor"]
         listed = GatewayList(

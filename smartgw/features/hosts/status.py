@@ -28,7 +28,7 @@ def host_sections(hosts: Sequence[HostRecord]) -> dict[str, Any]:
         revoked += (host.state, host.reason) == (HostState.UNHEALTHY, RejectionReason.NOT_ENROLLED)
         for app_id in host.apps:
             apps[app_id].append(state)
-    listed_apps = (sorted(apps))[:MAX_APPS_IN_STATUS]
+    listed_apps = sorted(apps)[:MAX_APPS_IN_STATUS]
     items = [{"app_id": app_id, "hosts": dict(Counter(apps[app_id]))} for app_id in listed_apps]
     return {
         "hosts": {"total": len(hosts), "by_state": dict(states), "revoked": revoked},

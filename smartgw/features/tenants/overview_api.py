@@ -96,7 +96,6 @@ def _searched(state: ConfigState, tenant: str) -> Iterator[str]:
 
 def _all_tenants(state: ConfigState) -> list[str]:
     """Return the tenants that have a record, and those but the platform's that own an app."""
-    owners = state.lookups.names(BY_TENANT, APPS)
-    return [
-        *{*owners} - {DEFAULT_TENANT} | {*filter(None, state.lookups.names(BY_TENANT, TENANTS))}
-    ]
+    names = set(state.lookups.names(BY_TENANT, APPS)) - {DEFAULT_TENANT}
+    names.update(filter(None, state.lookups.names(BY_TENANT, TENANTS)))
+    return list(names)

@@ -651,40 +651,6 @@ class SlowJob:
         self.finished.append(self.payload)
 
 
-async def test_the_before_hook_runs_ahead_of_each_batch() -> None:
-    """The hook runs before messages are read and before each batch is handled."""
-    events: list[str] = []
-    nats_client = NatsClient(
-        ("nats://127.0.0.1:1",), name="before", before_batch=lambda: events.append("before")
-    )
-
-    def handle(_subject: str, _payload: bytes) -> None:
-        events.append("message")
-        end = time.perf_counter() + 0.001  # longer than the budget for one loop iteration
-        while time.perf_counter() < end:
-            pass
-
-    nats_client.subscribe("t.>", handle)
-    for _ in range(5):
-        nats_client._deliver("t.>", b"t.a", b"x", b"", b"")
-    await nats_client.queue.wait_handled()
-    text = " ".join(events)
-    assert text.startswith("before message before message")
-    assert text.count("message") == 5
-    async with Nats() as server:
-        reading = NatsClient(
-            (server.url,), name="before", before_batch=lambda: events.append("reads")
-        )
-        reading.subscribe("t.>", lambda *_: None)
-        await reading.start()
-        await wait_connected(reading)
-        events.clear()
-        await raw_publish(server, b"PUB t.a 8000\r\n%b\r\n" % bytes(8000))
-        await reading.ping()
-        await reading.stop()
-    assert len(events) > 4
-
-
 @pytest.mark.parametrize("hurry", [False, True])
 async def test_jobs_keep_their_order(hurry: bool) -> None:
     """Slow work runs on a thread while the loop is idle, and messages finish in order.
@@ -758,18 +724,13 @@ async def test_no_job_waits_for_the_thread() -> None:
 async def test_processing_continues_after_failures(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Neither a failing `before` hook nor a thread that cannot start stops the client."""
+    """A thread that cannot start does not stop the client."""
     finished: list[bytes] = []
-    fails = True
-
-    def before() -> None:
-        if fails:
-            raise RuntimeError("a fault of somebody else")
 
     def no_thread() -> None:
         raise RuntimeError("can't start new thread")
 
-    nats_client = NatsClient(("nats://127.0.0.1:1",), name="jobs", before_batch=before)
+    nats_client = NatsClient(("nats://127.0.0.1:1",), name="jobs")
     nats_client.subscribe_raw("t.>", lambda delivery: SlowJob(delivery, finished))
     with monkeypatch.context() as patch:
         patch.setattr(queue, "_WorkerThread", no_thread)
@@ -778,7 +739,6 @@ async def test_processing_continues_after_failures(
         await asyncio.wait_for(nats_client.queue.wait_handled(), WAIT_TIMEOUT)
     assert finished == [b"%d" % number for number in range(100)]
     assert len(lines(caplog, "signature verification thread: can't start")) == 1
-    fails = False
     nats_client._deliver("t.>", b"t.a", b"after", b"", b"")
     await asyncio.wait_for(nats_client.queue.wait_handled(), WAIT_TIMEOUT)
     assert finished[-1] == b"after"

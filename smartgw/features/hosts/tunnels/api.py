@@ -55,7 +55,7 @@ class ClusterKeysApi(Endpoints, tag="hosts"):
         Returns the cluster's keys and the tunnel hosts, connected or not, that have not stored
         them.
         """
-        hosts = [host for host in self._keys.host_pins()]
+        hosts = list(self._keys.host_pins())
         counts = Counter(host.state for host in hosts)
         pending = [host for host in hosts if host.state is not PinState.READY]
         body = {
