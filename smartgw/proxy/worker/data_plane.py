@@ -453,9 +453,12 @@ class LocalDataPlane:
         timeout = self.listeners.server.timeouts.response_head
         return await Explanation(self.proxy, query, now).build(client, self.bounds, timeout)
 
-    async def _charge_budgets(self, budgets: list[topics.PlainBudget]) -> RawChargeResult:
-        result = self.proxy.limits.meter.charge_raw([Budget(*fields) for fields in budgets])
-        return result if isinstance(result, tuple) else await result
+    async def _charge_budgets(
+        self, charges: list[list[topics.PlainBudget]]
+    ) -> list[RawChargeResult]:
+        meter = self.proxy.limits.meter
+        results = [meter.charge_raw([Budget(*fields) for fields in each]) for each in charges]
+        return [result if isinstance(result, tuple) else await result for result in results]
 
     async def _drained_apps(self, _: None) -> dict[str, DrainedApp]:
         return self.proxy.targets.fence.drain()

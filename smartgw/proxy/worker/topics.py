@@ -232,8 +232,10 @@ HOST_COUNT: Final = Rpc[str, int]("host count")
 """Returns the number of hosts that get an app's requests."""
 type PlainBudget = tuple[tuple[str, ...], int, float | None, int]
 """The key, limit, window and units of a `Budget`."""
-CHARGE_BUDGETS: Final = Rpc[list[PlainBudget], tuple[int, Sequence[int]]]("charge budgets")
-"""Returns the result of `Meter.charge_raw`."""
+CHARGE_BUDGETS: Final = Rpc[list[list[PlainBudget]], list[tuple[int, Sequence[int]]]](
+    "charge budgets"
+)
+"""Returns the result of `Meter.charge_raw` for each list of budgets."""
 
 # ---- to the control plane ----
 
