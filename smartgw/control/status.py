@@ -125,7 +125,8 @@ def _sections(context: Services, counters: Counters) -> dict[str, Any]:
     """Return the numeric sections of the status."""
     client = context.nats_client
     written, dropped = context.data_plane.log_lines()
-    memory = context.data_plane.local.listeners.server.overload.limit
+    overload = context.data_plane.local.listeners.server.overload
+    memory = overload.limit
     max_connections, _ = memory.connections(context.settings.limits)
     sections: dict[str, Any] = {
         "nats_client": {
@@ -154,7 +155,7 @@ def _sections(context: Services, counters: Counters) -> dict[str, Any]:
         },
         "memory_limit": {
             "total": memory.total,
-            "per_process": memory.per_process,
+            "per_process": overload.pressure.limit,
             "source": memory.source.value,
             "connections_per_process": max_connections,
         },

@@ -33,6 +33,13 @@ _SHARED_BYTES: Final = 32 << 20
 """What a worker's resident size counts although the control process has the same pages."""
 _IDLE_BYTES: Final = 76 << 20
 """The resident size of a worker without records or connections."""
+_IDLE_CONTROL_BYTES: Final = 136 << 20
+"""The resident size of the control process without records, once it has served its API."""
+_MAX_CONTROL_COST: Final = 1.25
+"""The most that the control process takes for each byte that is counted as configuration."""
+_TWO_PROCESS_SHARE: Final = 0.75
+"""How much configuration fits in two processes, compared with one. Both hold a part of it."""
+_ADJUSTMENT_STEP_BYTES: Final = 8 << 20
 _CONFIG_SHARE: Final = 0.8
 """Above this share of its limit, a process starts to close connections."""
 _MIN_CONFIG_BYTES: Final = 16 << 20
@@ -62,7 +69,8 @@ class MemoryLimit:
 
     Attributes:
         total: The bytes for all of the gateway's processes.
-        per_process: The resident bytes that each process that carries traffic may use.
+        per_process: The resident bytes that each process that carries traffic may use. A large
+            configuration changes this for a single worker. See `adjustment`.
     """
 
     total: int
@@ -84,13 +92,42 @@ class MemoryLimit:
         """How many bytes it may take to decode a change, or to parse the rules in it."""
         return max(_MIN_CHECK_BYTES, self.per_process // 5)
 
-    def config_bytes(self) -> int:
+    def config_bytes(self, workers: int) -> int:
         """Return how many bytes the configuration may take before a worker sheds any load.
 
-        Each process needs room for all of it: records stay mostly in the control process, and
-        compiled rules in the workers.
+        Records stay mostly in the control process, and compiled rules in the workers. If the
+        processes have fixed parts of the memory, each needs room for the whole configuration.
         """
-        return max(_MIN_CONFIG_BYTES, int(self.per_process * _CONFIG_SHARE) - _IDLE_BYTES)
+        if self._has_fixed_parts(workers):
+            size = self.per_process * _CONFIG_SHARE - _IDLE_BYTES
+        else:
+            size = (self.total * _CONFIG_SHARE - _IDLE_CONTROL_BYTES) * _TWO_PROCESS_SHARE
+        return max(_MIN_CONFIG_BYTES, int(size))
+
+    def adjustment(self, workers: int, *, config: int, control: int) -> int:
+        """Return the bytes to add to a single worker's limit, which may be negative.
+
+        The limit grows with the configuration, but only into memory that the control process
+        does not hold.
+
+        Args:
+            config: The estimated size of the configuration.
+            control: The resident size of the control process. It counts only as far as the
+                configuration explains it, so that a leak there does not turn visitors away.
+        """
+        if self._has_fixed_parts(workers):
+            return 0
+        control = min(control, _IDLE_CONTROL_BYTES + int(config * _MAX_CONTROL_COST))
+        left = self.total + _SHARED_BYTES - control
+        change = min(config, left - self.per_process)
+        return int(change / _ADJUSTMENT_STEP_BYTES) * _ADJUSTMENT_STEP_BYTES
+
+    def adjusted(self, adjustment: int) -> int:
+        """Return a worker's limit. After a reload, `adjustment` may briefly be for the old one."""
+        return max(self.per_process + adjustment, min(self.per_process, _MIN_WORKER_BYTES))
+
+    def _has_fixed_parts(self, workers: int) -> bool:
+        return workers > 1 or self.source is MemorySource.ADDRESS_SPACE
 
     def connections(self, limits: LimitsConfig) -> tuple[int, CapacityLimit]:
         """Return a process's maximum number of client connections, and the limit that sets it."""

@@ -125,7 +125,7 @@ def capacity(columns: Mapping[int, Readings], machine_mib: int) -> int:
         allowed[WORKER_MEMORY] = _SHARE_OF_LIMIT * worker
     else:  # measured when a gateway was one process
         allowed[GATEWAY_MEMORY] = _SHARE_OF_LIMIT * total
-    admitted = MemoryLimit(total << 20, worker << 20, MemorySource.MACHINE).config_bytes()
+    admitted = MemoryLimit(total << 20, worker << 20, MemorySource.MACHINE).config_bytes(1)
     counts = [admitted / (columns[max(columns)][CHARGED_MEMORY].value * 1_024)]
     for row, limit in allowed.items():
         points = [(size, columns[size][row].value) for size in sorted(columns)]

@@ -6,6 +6,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from functools import partial
 from typing import Any, cast
 
+from smartgw.base.os import memory
 from smartgw.control.health.problems import JOB_FAILING, PROCESS_FAILING
 from smartgw.control.workers.launcher import Launcher
 from smartgw.control.workers.query_meter import WorkerMeter
@@ -25,6 +26,7 @@ from smartgw.proxy.worker.topics import (
     HOST_RESULT,
     HOSTS,
     IS_ALONE,
+    MEMORY_ADJUSTMENT,
     ChannelEvent,
     Handlers,
     KeyedTopic,
@@ -149,6 +151,14 @@ class DataPlane:
         """Count rate limits in memory while no other gateway shares them."""
         self.local.proxy.limits.selector.set_alone(is_alone)
         self.publish(IS_ALONE, is_alone)
+
+    def divide_memory(self, config_bytes: int) -> None:
+        """Fit the workers' memory limit to a configuration of this size, and to this process."""
+        overload = self.local.listeners.server.overload
+        workers, control = len(self.slots), memory.resident()
+        adjustment = overload.limit.adjustment(workers, config=config_bytes, control=control)
+        if adjustment != overload.adjustment:
+            self.publish(MEMORY_ADJUSTMENT, adjustment)
 
     def set_complete(self, complete: bool) -> None:
         """Publish whether all hosts and apps are known."""

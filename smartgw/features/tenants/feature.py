@@ -96,7 +96,7 @@ class TenantsFeature(Feature):
         self.ledger = Ledger()
         self.memory = MemoryBudget(self.ledger, pending_changes, self._smallest_capacity)
         settings = context.settings
-        self._capacity = memory_limit(settings).config_bytes()
+        self._capacity = memory_limit(settings).config_bytes(settings.processes.workers)
         self._size_finding: tuple[int, Finding | None] = 0, None
         context.heartbeat.reporters.append(lambda: {"config_capacity": self._capacity})
         self.admission = TenantAdmission(
@@ -126,6 +126,16 @@ class TenantsFeature(Feature):
             return
         if len([*islice(self.ledger.catch_up(store.state), _STEPS_AT_ONCE)]) == _STEPS_AT_ONCE:
             self.tasks.supervise(self._count, name="quota ledger")
+            self._divide_memory()
+
+    async def check(self, now: float) -> Sequence[Finding]:
+        self._divide_memory()
+        return ()
+
+    def _divide_memory(self) -> None:
+        # Until it is counted, the configuration may have any size that was allowed.
+        uncounted = self._capacity if self._is_counting else 0
+        self.context.data_plane.divide_memory(max(self.ledger.total_memory, uncounted))
 
     def findings(self) -> Iterable[Finding]:
         used = self.ledger.total_memory

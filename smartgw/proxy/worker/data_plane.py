@@ -306,6 +306,7 @@ class LocalDataPlane:
         if settings.processes.workers > 1:
             self.pools.on_result = self._share_result
         self.handlers.subscribe(topics.HOST_RESULT, self._record_shared_result)
+        self.handlers.subscribe(topics.MEMORY_ADJUSTMENT, overload.adjust)
         self.handlers.subscribe(topics.CLUSTERS, self._set_clusters)
         self.handlers.subscribe(topics.SIBLINGS, self._set_siblings)
         self.handlers.subscribe(topics.API_KEYS, self.proxy.filters.callers.update_keys)

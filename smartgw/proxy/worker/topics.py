@@ -187,6 +187,8 @@ HAS_SIBLINGS: Final = Topic[bool]("has siblings", Stage.IMMEDIATE)
 """Whether the cluster has other gateways."""
 IS_ALONE: Final = Topic[bool]("is alone", Stage.IMMEDIATE)
 """Whether no other gateway uses this gateway's Redis. See `CounterSelector.set_alone`."""
+MEMORY_ADJUSTMENT: Final = Topic[int]("memory adjustment", Stage.IMMEDIATE, in_control_process=True)
+"""See `MemoryLimit.adjustment`."""
 CLUSTERS: Final = Topic[ClusterView]("clusters", Stage.FIRST, in_control_process=True)
 """The clusters for new requests."""
 SIBLINGS: Final = Topic[SiblingTable]("siblings", Stage.FIRST)

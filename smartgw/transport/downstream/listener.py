@@ -443,7 +443,7 @@ class Listener(BaseListener):
         if self._total_limit is not CapacityLimit.MEMORY:
             return 0
         in_use = len(self._open) + len(self.prefaces)
-        return self.overload.limit.per_process * in_use // self._max_connections
+        return self.overload.pressure.limit * in_use // self._max_connections
 
     def accept_backlog(self) -> None:
         """Accept connections in batches if they are queuing in the kernel, and there is room."""

@@ -79,14 +79,22 @@ class OverloadManager:
         ]
         self.memory_holders = RecentCauses()
         self._unread.on_evicted = self._record_memory_holder
+        self.adjustment = 0
         self.configure(settings)
 
     def configure(self, settings: Settings) -> None:
         """Apply the memory limit."""
         self.limit = memory_limit(settings)
         self.pressure = MemoryPressure(self.limit.per_process)
-        self._unread.follow(self.limit.per_process)
-        self.sockets = self._socket_buffers(socket_memory(settings, self.limit))
+        self._socket_memory = socket_memory(settings, self.limit)
+        self.adjust(self.adjustment)
+
+    def adjust(self, adjustment: int) -> None:
+        """Apply a `MemoryLimit.adjustment`. The active levels last until the next check."""
+        self.adjustment = adjustment
+        self.pressure.limit = self.limit.adjusted(adjustment)
+        self._unread.follow(self.pressure.limit)
+        self.sockets = self._socket_buffers(self._socket_memory)
 
     def _socket_buffers(self, counted: SocketMemory | None) -> SocketBuffers:
         if counted is None:

@@ -35,7 +35,7 @@ def test_capacity_follows_the_nearest_sizes_and_the_tighter_limit() -> None:
     assert capacity({100: memory(56, 348), 1_100: memory(57, 448)}, 512) == 1_100
     assert capacity({50: memory(56, 169), 150: memory(156, 168)}, 512) == 150
     refused_early = {100: memory(80, 200), 1_100: memory(81, 201, charged=1_024)}
-    assert capacity(refused_early, 512) == 90
+    assert capacity(refused_early, 512) == 100
 
 
 def test_the_summary_names_the_call_that_grew_most() -> None:

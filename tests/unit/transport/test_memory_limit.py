@@ -12,6 +12,7 @@ from smartgw.base.os import descriptors, memory, resources
 from smartgw.client.local_gateway import DIRECTORY_VARIABLE
 from smartgw.machine.supervisor.workers import default_workers
 from smartgw.settings.sections.limits import LimitsConfig
+from smartgw.transport.downstream.memory_levels import CLOSE_LARGEST, REFUSE_CONNECTIONS
 from smartgw.transport.memory_limit import MemoryLimit, MemorySource, memory_limit, socket_memory
 
 MIB = 1 << 20
@@ -83,8 +84,41 @@ def test_many_cores_do_not_leave_the_default_workers_short(limit_on: LimitOn, ma
     assert (workers + 1) * (limit.per_process - 32 * MIB) <= limit.total  # 32 MiB are shared
 
 
-def test_the_smallest_machine_has_room_for_the_configuration(limit_on: LimitOn) -> None:
-    assert limit_on(512).config_bytes() // MIB == 90
+@pytest.mark.parametrize(
+    ("machine", "options", "room"),
+    [
+        (512, {}, 109),
+        (2_048, {}, 915),
+        (2_048, {"workers": 2}, 376),
+        (2_048, {"address_space": 300}, 164),
+    ],
+)
+def test_the_room_for_the_configuration(
+    limit_on: LimitOn, machine: int, options: dict[str, int], room: int
+) -> None:
+    assert limit_on(machine, **options).config_bytes(options.get("workers", 1)) // MIB == room
+
+
+@pytest.mark.parametrize("machine", [512, 1_024, 2_048, 16_384])
+@pytest.mark.parametrize(
+    ("in_control", "in_worker"),
+    [(26 / 23, 7 / 23), (1, 0), (0.2, 1)],
+    ids=["customers", "zones", "rules"],
+)
+def test_the_largest_configuration_leaves_a_worker_room_and_a_flood_fits(
+    limit_on: LimitOn, machine: int, in_control: float, in_worker: float
+) -> None:
+    limit = limit_on(machine)
+    config = limit.config_bytes(1)
+    control = 120 * MIB + int(in_control * config)
+    worker_limit = limit.adjusted(limit.adjustment(1, config=config, control=control))
+    assert not CLOSE_LARGEST.is_reached(76 * MIB + int(in_worker * config), worker_limit)
+    shared = 32 * MIB
+    assert control + REFUSE_CONNECTIONS.start * worker_limit - shared <= limit.total
+
+
+def test_a_leak_in_the_control_process_does_not_lower_the_limit(limit_on: LimitOn) -> None:
+    assert limit_on(512).adjustment(1, config=MIB, control=400 * MIB) == 0
 
 
 @pytest.mark.parametrize("workers", [1, 2])

@@ -24,7 +24,7 @@ ZONE = "$TTL 60\n@ SOA ns admin 1 60 60 60 60\n@ NS ns.example.net.\n"
 
 def make_gateways_small(monkeypatch):
     """Leave 16 MiB for the configuration. A low limit would make the test's process shed load."""
-    monkeypatch.setattr("smartgw.transport.memory_limit._IDLE_BYTES", 1 << 50)
+    monkeypatch.setattr("smartgw.transport.memory_limit._IDLE_CONTROL_BYTES", 1 << 50)
 
 
 def long_rules(segments):
@@ -184,3 +184,15 @@ async def test_an_import_stops_when_it_cannot_fit_or_its_client_has_left(monkeyp
         has_left.set()
         await until(has_ended.is_set)
         assert counts[-1] < 9_000
+
+
+async def test_the_limit_of_the_worker_follows_the_configuration(monkeypatch):
+    monkeypatch.setattr("smartgw.transport.memory_limit._ADJUSTMENT_STEP_BYTES", 1 << 20)
+    async with in_process_gateway({}, limits={"memory_mib": 4_096}) as gateway:
+        overload = worker_of(gateway.core.data_plane).listeners.server.overload
+        before = overload.pressure.limit
+        await gateway.ok("PUT apps/big", {})
+        await gateway.ok("PUT apps/big/rules", long_rules(10_000))
+        await until(lambda: overload.pressure.limit == before + (1 << 20))
+        status = await gateway.ok("GET status")
+        assert status["memory_limit"]["per_process"] == overload.pressure.limit
