@@ -170,20 +170,30 @@ async def serve_on(
     return runner
 
 
-_LIBRARY_CACHES = [
-    function
-    for module in ("aiohttp.helpers", "urllib.parse", "yarl._parse", "yarl._url")
-    for function in [*vars(importlib.import_module(module)).values()]
-    if hasattr(type(function), "cache_clear")
-]
+def _caches_of(*modules: str) -> list[Any]:
+    return [
+        function
+        for module in modules
+        for function in [*vars(importlib.import_module(module)).values()]
+        if hasattr(type(function), "cache_clear")
+    ]
 
 
-def _clear_library_caches() -> None:
+_URL_CACHES: Final = _caches_of("urllib.parse", "yarl._parse", "yarl._url")
+_LIBRARY_CACHES: Final = _URL_CACHES + _caches_of("aiohttp.helpers")
+_MAX_CACHED_CONTENT_TYPE: Final = 200
+
+
+def _clear_library_caches(request: web.BaseRequest | None = None) -> None:
     """Make libraries forget the URLs and content types of past requests.
 
     They limit the number of entries but not their size, and a parsed query can take megabytes.
+    Short content types stay, because parsing one costs as much as handling a small request.
     """
-    for function in _LIBRARY_CACHES:
+    is_short = request is not None and (
+        len(request.headers.get("Content-Type", "")) <= _MAX_CACHED_CONTENT_TYPE
+    )
+    for function in _URL_CACHES if is_short else _LIBRARY_CACHES:
         function.cache_clear()
 
 
@@ -338,7 +348,7 @@ class _Connection(web.RequestHandler):
         try:
             return await super()._handle_request(request, start_time, request_handler)
         finally:
-            _clear_library_caches()
+            _clear_library_caches(request)
             self._active_request = None
             self._head_started = False
             self.deadline = self._loop.time() + self._server.timeouts.keepalive
