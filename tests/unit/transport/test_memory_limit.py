@@ -12,7 +12,7 @@ from smartgw.base.os import descriptors, memory, resources
 from smartgw.client.local_gateway import DIRECTORY_VARIABLE
 from smartgw.machine.supervisor.workers import default_workers
 from smartgw.settings.sections.limits import LimitsConfig
-from smartgw.transport.downstream.memory_levels import CLOSE_LARGEST, REFUSE_CONNECTIONS
+from smartgw.transport.downstream.memory_levels import CLOSE_LARGEST
 from smartgw.transport.memory_limit import MemoryLimit, MemorySource, memory_limit, socket_memory
 
 MIB = 1 << 20
@@ -105,7 +105,7 @@ def test_the_room_for_the_configuration(
     [(26 / 23, 7 / 23), (1, 0), (0.2, 1)],
     ids=["customers", "zones", "rules"],
 )
-def test_the_largest_configuration_leaves_a_worker_room_and_a_flood_fits(
+def test_the_largest_configuration_fits_and_a_flood_is_cut_back_within_the_limit(
     limit_on: LimitOn, machine: int, in_control: float, in_worker: float
 ) -> None:
     limit = limit_on(machine)
@@ -114,7 +114,7 @@ def test_the_largest_configuration_leaves_a_worker_room_and_a_flood_fits(
     worker_limit = limit.adjusted(limit.adjustment(1, config=config, control=control))
     assert not CLOSE_LARGEST.is_reached(76 * MIB + int(in_worker * config), worker_limit)
     shared = 32 * MIB
-    assert control + REFUSE_CONNECTIONS.start * worker_limit - shared <= limit.total
+    assert control + CLOSE_LARGEST.start * worker_limit - shared <= limit.total
 
 
 def test_a_leak_in_the_control_process_does_not_lower_the_limit(limit_on: LimitOn) -> None:

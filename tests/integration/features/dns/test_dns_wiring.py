@@ -89,9 +89,9 @@ async def test_every_way_of_asking_follows_the_changes_of_a_zone(gateway: InProc
 
 
 async def test_queries_do_not_wait_for_the_control_plane(gateway: InProcessGateway) -> None:
-    await gateway.ok("PUT dns/zones/example.net", ZONE)
+    await gateway.ok("PUT dns/zones/busy.example", ZONE)
     host, port = server_address(gateway)
-    query = dns.message.make_query("example.net", "SOA")
+    query = dns.message.make_query("busy.example", "SOA")
     for send in (dns.query.udp, dns.query.tcp):  # both block the gateway's event loop
         assert send(query, host, WAIT_TIMEOUT, port).answer
 
