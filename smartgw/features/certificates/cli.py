@@ -192,10 +192,11 @@ def _reason(certificate: CertificateResource) -> object:
 
 
 def _detail_lines(certificate: CertificateResource) -> Iterator[str]:
+    note = ", but expires soon" if certificate.get("expiring") else ""
     for label, value in (
         ("hostnames", ", ".join(certificate["hostnames"])),
         ("app", certificate["app_id"]),
-        ("state", certificate["state"] + ", but expires soon" * certificate.get("expiring", False)),
+        ("state", certificate["state"] + note),
         ("warning", certificate.get("warning")),
         ("source", certificate["source"]),
         ("served by", certificate.get("served_by")),

@@ -29,6 +29,7 @@ from smartgw.features.certificates.problems import CERTIFICATE_SYNC_FAILING
 from smartgw.features.certificates.remote.api import RemoteCertificatesApi
 from smartgw.features.certificates.served import ServedCertificates, is_supplied, trust_in
 from smartgw.features.certificates.settings import AcmeConfig, CertsConfig
+from smartgw.features.certificates.summaries import OrderSummaries
 from smartgw.features.certificates.supplied.records import SUPPLIED_CERTIFICATES
 from smartgw.features.certificates.supplied.service import SuppliedCertificates
 from smartgw.features.dns.feature import DnsFeature
@@ -72,6 +73,8 @@ class CertificatesFeature(Feature):
         self.on_change: list[Callable[[str], None]] = []
         """Callbacks that get a hostname, a wildcard or "*" whose `coverage` may have changed."""
         self._served = ServedCertificates(context, lambda: self.service)
+        self._summaries = OrderSummaries(self._served)
+        self.on_change.append(self._summaries.forget)
         self._supplied = SuppliedCertificates(context, self._served.is_shadowed)
         context.heartbeat.reporters.append(lambda: {"certificates": self._revision()})
 
@@ -97,7 +100,7 @@ class CertificatesFeature(Feature):
             self.context, lambda: None if self.service is None else self.service.remote
         )
         return (
-            *CertificateReads(context, served, access).routes(),
+            *CertificateReads(context, served, access, self._summaries).routes(),
             *CertificateRenewals(served, access).routes(),
             *CertificateUploads(context, served, access).routes(),
             *DnsProviders(context, access).routes(),

@@ -41,7 +41,7 @@ DOES_IO = _patterns("""
     smartgw.features.*.*: api cli feature service
     smartgw.features.apps: creation_times loading mistakes monitor preparation
     smartgw.features.apps.moves: doubt
-    smartgw.features.certificates: acme bucket bucket_file listing served uploads
+    smartgw.features.certificates: acme bucket bucket_file listing served summaries uploads
     smartgw.features.certificates.probes: addresses client monitor schedule
     smartgw.features.certificates.remote: receiver source
     smartgw.features.certificates.supplied: checks

@@ -12,7 +12,6 @@ from smartgw.base import slices
 from smartgw.base.hostnames import canonical_pattern
 from smartgw.base.pasted import Search
 from smartgw.base.permissions import Permission
-from smartgw.control.api.models import parse_unix_time
 from smartgw.control.api.operations import ApiRequest, Endpoints, OperationScope, Reply, endpoint
 from smartgw.control.api.responses import parameter, unavailable
 from smartgw.control.context import Context
@@ -31,6 +30,7 @@ from smartgw.features.certificates.api.models import (
     certificate_resource,
 )
 from smartgw.features.certificates.served import ServedCertificates, is_supplied
+from smartgw.features.certificates.summaries import OrderSummaries, Summary
 from smartgw.features.certificates.supplied.records import (
     SUPPLIED_CERTIFICATES,
     SuppliedCertificate,
@@ -52,17 +52,23 @@ class _Entry(NamedTuple):
     app_id: str | None
     hostnames: Collection[str]
     describe: Callable[[], dict[str, Any]]
+    summary: Callable[[], Summary]
 
 
 class CertificateReads(Endpoints, tag="certificates"):
     """Describes ordered, uploaded and file certificates."""
 
     def __init__(
-        self, context: Context, served: ServedCertificates, access: CertificateAccess
+        self,
+        context: Context,
+        served: ServedCertificates,
+        access: CertificateAccess,
+        summaries: OrderSummaries,
     ) -> None:
         self._context = context
         self._served = served
         self._access = access
+        self._summaries = summaries
 
     @endpoint(
         "GET",
@@ -141,7 +147,8 @@ class CertificateReads(Endpoints, tag="certificates"):
                 and not self._is_left_over(view, name)
                 and not (has_supplied and self._served_supplied(call, name))
             )
-            yield _Entry(name, app_id, (), partial(describe, name)) if is_listed else None
+            summary = partial(self._summaries.get, view, name)
+            yield _Entry(name, app_id, (), partial(describe, name), summary) if is_listed else None
 
     def _is_left_over(self, view: CertificateStatus, name: str) -> bool:
         """Return whether an ordered certificate is only kept in case its hostname comes back."""
@@ -165,6 +172,10 @@ class CertificateReads(Endpoints, tag="certificates"):
         def describe(record: SuppliedCertificate, stored: Stored) -> dict[str, Any]:
             return self._access.records.json(state, stored) | self._access.observed(call, record)
 
+        def summary(record: SuppliedCertificate) -> Summary:
+            fields = listing.describe_supplied(self._served, record)
+            return Summary(fields["state"], record.not_after)
+
         records = state.listed_records(SUPPLIED_CERTIFICATES.prefix, SuppliedCertificate)
         if call.tenants is not None:
             found = (state.find(SuppliedCertificate, BY_TENANT, name) for name in call.tenants)
@@ -175,7 +186,9 @@ class CertificateReads(Endpoints, tag="certificates"):
             ):
                 app_id = self._access.visible_app(call, record.id)
                 row = partial(describe, record, stored)
-                yield _Entry(f"{record.id} ", app_id, record.hostnames, row)
+                yield _Entry(
+                    f"{record.id} ", app_id, record.hostnames, row, partial(summary, record)
+                )
 
     def _files(self, call: ApiRequest) -> Iterator[_Entry]:
         if not self._context.settings.listen.https or not self._access.may_supply(call, None):
@@ -184,10 +197,15 @@ class CertificateReads(Endpoints, tag="certificates"):
         def describe(file: Certificate) -> dict[str, Any]:
             return certificate_resource(**listing.describe_file(self._served, file))
 
+        def summary(file: Certificate) -> Summary:
+            return Summary(describe(file)["state"], file.not_after)
+
         served = self._context.data_plane.local.listeners.certificates
         for number, file in enumerate(() if served is None else served.from_files):
             position = f"{listing.name_of(file)} {number}"
-            yield _Entry(position, None, file.names, partial(describe, file))
+            yield _Entry(
+                position, None, file.names, partial(describe, file), partial(summary, file)
+            )
 
     @endpoint(
         "GET",
@@ -255,7 +273,7 @@ async def _page(
             owners = filter(None, (entry.app_id, tenant_of(entry.app_id)))
             if not search.matches(entry.position.partition(" ")[0], *owners, *entry.hostnames):
                 return False
-        return query.state is None or entry.describe()["state"] == query.state
+        return query.state is None or entry.summary().state == query.state
 
     limit = query.limit or sys.maxsize
     found = {
@@ -273,6 +291,5 @@ def _place(entry: _Entry, sort: str) -> str:
     """Return a unique text that sorts like the entry. A missing certificate has expired first."""
     if not sort:
         return entry.position
-    not_after = entry.describe()["not_after"]
-    seconds = int(parse_unix_time(not_after)) if not_after else 0
+    seconds = int(entry.summary().not_after)
     return f"{_LATEST - seconds if sort.startswith('-') else seconds:012} {entry.position}"

@@ -49,9 +49,14 @@ class Site:
         async with asyncio.timeout(20):
             while True:
                 shown = (await self.gateway.call(f"GET {self.path}", token=bearer)).body
-                if fields.items() <= shown.items():
+                if fields.items() <= shown.items() and await self.is_listed(shown, bearer):
                     return shown
                 await asyncio.sleep(0.05)
+
+    async def is_listed(self, shown: Any, bearer: str) -> bool:
+        """Return whether the list's filter, which remembers states, has followed the changes."""
+        line = f"GET certificates?match={shown['name']}&state={shown['state']}"
+        return bool((await self.gateway.call(line, token=bearer)).body["found"])
 
     async def served(self) -> x509.Certificate:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
