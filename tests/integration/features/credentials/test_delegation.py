@@ -144,3 +144,26 @@ async def test_revoking_a_backend_ends_its_unused_tokens_and_names_the_others(ga
     warnings = (await gateway.call("DELETE tokens/leaked")).headers[WARNINGS_HEADER]
     assert "token live, created by token:leaked, is in use and stays valid" in warnings
     assert (await gateway.call("GET whoami", token=unused)).status == 401
+
+
+async def test_a_reader_sees_only_the_customers_own_tokens(gateway):
+    await gateway.ok("PUT apps/till", {"tenant": "bakery"})
+    own = await create(gateway, "bakery-ci", tenant="bakery")
+    narrow = await create(gateway, "bakery-till", apps=["till"])
+    await create(gateway, "bakery-ingress", tenant="bakery", permissions=["read", "controller"])
+    await create(gateway, "two-tenants", tenant=["bakery", "rival"])
+    await create(gateway, "platform-ci", tenant="default")
+    support = await create(gateway, "support", permissions=["read"])
+
+    async def names(tenant, token):
+        response = await gateway.call(f"GET tenants/{tenant}/tokens", token=token)
+        if response.status != 200:
+            return response.status
+        return {item["name"] for item in response.body["tokens"]}
+
+    for reader in (own, support):
+        assert await names("bakery", reader) == {"bakery-ci", "bakery-till"}
+    assert await names("default", support) == set()
+    assert (await names("bakery", narrow), await names("rival", own)) == (403, 404)
+    assert "bakery-ingress" in await names("bakery", "")
+    assert "platform-ci" in await names("default", "")

@@ -20,7 +20,7 @@ import {
 import { loadOutages, outagesCard } from "./app/outages.js";
 import { appColumns } from "./apps/columns.js";
 import { domainColumns } from "./domains.js";
-import { optional, unsorted, viewAll } from "./shared/common.js";
+import { DEFAULT_TENANT, optional, unsorted, viewAll } from "./shared/common.js";
 import { changesCard, itemCard } from "./shared/item-card.js";
 import { statusNotice } from "./shared/problems.js";
 import { limitsCard, tenantBadge, tenantButtons } from "./tenant/actions.js";
@@ -138,7 +138,10 @@ function tokensCard(tenant, { tokens, found }) {
     subtitle: found > tokens.length && `The newest ${tokens.length} of ${count(found)}.`,
     target: isOperator() && can("admin") ? href("tokens", { tenant }) : undefined,
     items,
-    empty: "No API tokens.",
+    empty:
+      tenant === DEFAULT_TENANT && !can("admin")
+        ? "Listing these tokens needs the admin permission."
+        : "No API tokens.",
   });
 }
 
