@@ -149,12 +149,13 @@ def restored_passwords(before: ConfigState, after: ConfigState, key: str) -> Ite
 
 
 def returning_people(before: ConfigState, after: ConfigState, key: str) -> Iterator[Effect]:
-    """Yield a warning if a rollback brings back a password, to which sessions are bound."""
-    if users := {name for name, _ in _passwords(after, key) - _passwords(before, key)}:
-        message = (
-            f"the earlier password of {name_some(users)} works again in {describe_key(key)}, and "
-            "so does any session that began with it; to prevent that, set a new password instead"
-        )
+    """Yield a warning if a rollback brings back a password."""
+    if restored := _passwords(after, key) - _passwords(before, key):
+        users = name_some({name for name, _ in restored})
+        message = f"the earlier password of {users} works again in {describe_key(key)}"
+        # A rollback ends the sessions of a hash that it can see.
+        if any(split_secret_reference(hashed)[1] for _, hashed in restored):
+            message += ", and so does any session that began with a password from a secret"
         yield Effect(key, "exposed", message)
 
 

@@ -4,6 +4,8 @@ import asyncio
 import re
 import time
 from collections.abc import Iterable, Iterator, Sequence
+from functools import partial
+from itertools import batched
 from typing import Final
 
 from aiohttp import web
@@ -13,9 +15,8 @@ from smartgw.control.api.access import AccessGuard
 from smartgw.control.api.authentication import TOKEN_SECONDS, LinkSession
 from smartgw.control.api.operations import BoundOperation
 from smartgw.control.context import Context
+from smartgw.control.extensions import Extensions
 from smartgw.control.feature import Feature, PathParameter, Tag
-from smartgw.features.apps.parsed import readable_rules
-from smartgw.features.apps.queries import get_rules
 from smartgw.features.apps.records import Policy, RulesHead
 from smartgw.features.credentials.feature import CredentialsFeature
 from smartgw.features.credentials.settings import OidcConfig
@@ -31,10 +32,11 @@ from smartgw.features.sign_in.data.topics import (
 )
 from smartgw.features.sign_in.links.api import LinksApi
 from smartgw.features.sign_in.links.records import ID_PATTERN, LINKS, Link, id_of_key
+from smartgw.features.sign_in.revived import revived_sessions, sign_ins_at
 from smartgw.proxy.plugins.sign_in import EMAIL
 from smartgw.settings.keys import load_encryptor
 from smartgw.state.config_state import ConfigState, StateChange, StateDiff
-from smartgw.state.interface import BY_GATEWAY, ChangeRefused, Conflict, StateUnavailable
+from smartgw.state.interface import BY_GATEWAY, ChangeRefused, Committed, Conflict, StateUnavailable
 from smartgw.state.kinds import describe_key
 from smartgw.state.settings import SETTINGS_KEY, SharedSettings, stored_settings
 from smartgw.telemetry.problem import Finding, ProblemType, Severity, Subject
@@ -50,6 +52,8 @@ _LINK_REALM: Final = "dashboard"
 """The realm of the sessions from sign-in links. They have no tenant, and are their own user."""
 _STORE_SECONDS: Final = 8.0
 _REPLICATION_SECONDS: Final = 2.0
+_SIGN_OUTS_PER_CHANGE: Final = 8
+"""Each can also delete 100 expired records, and all of that must fit in one change."""
 
 
 def check_provider(before: ConfigState, change: StateChange) -> None:
@@ -74,15 +78,7 @@ def _has_provider(settings: object) -> bool:
 
 
 def _using_provider(state: ConfigState, keys: Iterable[str]) -> Iterator[str]:
-    for key in keys:
-        record = state.record(key)
-        content = record.content if isinstance(record, Policy) else None
-        if isinstance(record, RulesHead):
-            content = get_rules(state, record.app_id)
-        may_sign_in = content is not None and b'"sign_in"' in content  # saves parsing
-        plugins = readable_rules(content).all_plugins() if may_sign_in else ()
-        if any(each.needs_provider for each in plugins):
-            yield key
+    return (key for key in keys if any(each.needs_provider for each in sign_ins_at(state, key)))
 
 
 class SignInFeature(Feature):
@@ -100,6 +96,9 @@ class SignInFeature(Feature):
         self._credentials = credentials
         self._pages: SignInPages | None = None
         self._sign_out_lock = asyncio.Lock()
+
+    def extend(self, extensions: Extensions) -> None:
+        extensions.end_revived_sessions = self._end_revived_sessions
 
     def routes(self) -> Iterable[BoundOperation]:
         return LinksApi(self.context).routes()
@@ -152,17 +151,23 @@ class SignInFeature(Feature):
             return [Finding(SIGN_IN_FAILING, {"error": error}, Subject("provider", "oidc"))]
         return ()
 
-    async def _sign_out(self, ended: SignOut) -> bool:
+    async def _end_revived_sessions(self, committed: Committed, until: float) -> bool:
+        revived = revived_sessions(committed.before, committed.change, int(until * 1000))
+        for batch in batched(revived, _SIGN_OUTS_PER_CHANGE, strict=False):
+            if not await self._sign_out(*batch):
+                return False
+        return True
+
+    async def _sign_out(self, *ended: SignOut) -> bool:
         store = self.context.store
         if store is None or not store.live:
             return False
         try:
             # With one write at a time, visitors cannot fill the queue that other changes use.
             async with asyncio.timeout(_STORE_SECONDS), self._sign_out_lock:
-                stored = store.state.get(ended.key, SignOut)
-                if stored is not None and stored.ends(ended.latest):
+                if all(_has_ended(store.state, each) for each in ended):
                     return True
-                committed = await store.commit(lambda state: _plan(state, ended), BY_GATEWAY)
+                committed = await store.commit(partial(_plan_all, ended), BY_GATEWAY)
         except StateUnavailable, ChangeRefused, Conflict, TimeoutError:
             return False
         await self.context.acks.wait(committed.generation, _REPLICATION_SECONDS, tenants=(None,))
@@ -192,6 +197,18 @@ def end_link_session(state: ConfigState, session: LinkSession) -> StateChange:
 def _start_of(session: LinkSession) -> int:
     """Round up to Unix milliseconds, so that a link works right after all sessions were ended."""
     return int(session.started + 1) * 1000
+
+
+def _has_ended(state: ConfigState, ended: SignOut) -> bool:
+    stored = state.get(ended.key, SignOut)
+    return stored is not None and stored.ends(ended.latest)
+
+
+def _plan_all(ended: Iterable[SignOut], state: ConfigState) -> StateChange:
+    change: StateChange = {}
+    for each in ended:
+        change = {**change, **_plan(state.with_change(change)[0] if change else state, each)}
+    return change
 
 
 def _plan(state: ConfigState, ended: SignOut) -> StateChange:

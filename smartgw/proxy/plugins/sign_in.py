@@ -105,7 +105,7 @@ class SignInPlugin(Plugin):
     @property
     def realm(self) -> str:
         """Names the apps of a tenant that share password sessions. Empty for only this app."""
-        return _SHARED_REALM + self.policy if self.policy or self.is_platform else ""
+        return shared_realm(self.policy) if self.policy or self.is_platform else ""
 
     def allows(self, email: str, groups: frozenset[str]) -> bool:
         """Return whether a person is listed. `email` is verified and in lowercase, or empty."""
@@ -168,6 +168,11 @@ class SignInPlugin(Plugin):
         if isinstance(result, Decision):
             return result.outcome
         return cast("Visit", routed.visit).on_password_checked(self, exchange, routed, result)
+
+
+def shared_realm(policy: str) -> str:
+    """Return the realm of a policy's apps, or for "", that of the platform's entries."""
+    return _SHARED_REALM + policy
 
 
 def account_id(name: bytes, hashed: str) -> str:

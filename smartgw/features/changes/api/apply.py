@@ -1,6 +1,7 @@
 """The API that applies and rolls back multi-record changes."""
 
 import json
+import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -110,6 +111,10 @@ from smartgw_hosts.shell import shell
 MAX_BYTES: Final = 8 << 20
 _MAX_DIFFED_RECORDS: Final = 100
 """Each record of a past change takes several reads from NATS."""
+_SESSIONS_NOT_ENDED: Final = (
+    "the earlier sessions of the restored passwords could not be ended; to end them, set new "
+    "passwords"
+)
 _ZONES_NOT_RESTORED: Final = (
     "a rollback does not restore zones; to undo a zone, apply its earlier file"
 )
@@ -281,10 +286,15 @@ class ApplyApi(Endpoints, tag="changes"):
         Creates a new change that restores the previous value of each record. If any record has been
         modified since, the request fails with 409 `changed_since` unless `force` is set.
         """
+        started = time.time()
         outcome = await self._roll_back(call, body)
+        end_sessions = None if body.dry_run else self._gateway.extensions.end_revived_sessions
+        has_revived = end_sessions and not await end_sessions(outcome.committed, started)
         reply = await self._respond(
             call, "change.rollback", outcome, ZoneResults(), dry_run=body.dry_run
         )
+        if has_revived:
+            reply.body["advice"].append(_SESSIONS_NOT_ENDED)
         if body.dry_run and (author := call.intent.author) is not None:
             reply.body["effect"] = describe_effect(author.records, call.tenants)
             changed = reply.body["changed"]

@@ -73,6 +73,11 @@ class SignOut:
         return signed_in <= self.until or signed_in in self.sessions
 
 
+def app_realm(app_id: str) -> str:
+    """Return the realm of an app's own entries."""
+    return f"app:{app_id}"
+
+
 def keys_for(tenant: str, realm: str, user: str) -> tuple[str, ...]:
     """Return the keys of the records that can end a session."""
     everyone = SignOut(tenant=tenant, realm=realm)

@@ -8,7 +8,13 @@ from typing import Final
 
 from smartgw.base.encryption import DecryptionError, Encryptor, sealed_by
 from smartgw.features.credentials.settings import OidcConfig
-from smartgw.features.sign_in.data.sign_outs import ACCOUNT, SESSION_SECONDS, SignOut, keys_for
+from smartgw.features.sign_in.data.sign_outs import (
+    ACCOUNT,
+    SESSION_SECONDS,
+    SignOut,
+    app_realm,
+    keys_for,
+)
 from smartgw_hosts.protocol.identity import encode64
 
 START_PATH: Final = "/sign-in"
@@ -113,7 +119,7 @@ class Ticket:
     def tenant_and_realm(self) -> tuple[str, str]:
         """Identifies the apps that the session is for."""
         tenant, app_id, _ = self.audience
-        return tenant, self.realm or f"app:{app_id}"
+        return tenant, self.realm or app_realm(app_id)
 
     @property
     def person(self) -> str:

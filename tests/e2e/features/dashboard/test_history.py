@@ -212,7 +212,7 @@ async def test_rolling_back_a_password_says_what_happens(federation, chromium, t
     reset = set_people(bo=hashes[1])
     set_people(bo=hashes[1], cy=hashes[0])
     async with open_dashboard(chromium, gateway, TENANT, route=f"changes/{reset}") as dashboard:
-        await dashboard.wait_text("so does any session that began with it", "main")
+        await dashboard.wait_text("earlier password of bo works again", "main")
         await dashboard.wait_text('sign_in = { users = { bo = "hidden:', "main .diff")
         await dashboard.click("Roll back")
         await dashboard.wait_text("Reset the password of bo in policy acme/crew.", DIALOG)

@@ -1,8 +1,10 @@
 """One password session for the apps of a policy, on two gateways whose clocks move."""
 
+import json
 import re
 from collections.abc import Iterator
 from html import unescape
+from typing import Any
 from urllib.parse import urlsplit
 
 import pytest
@@ -203,6 +205,37 @@ def test_a_change_ends_both_sessions(
     assert opens(client, url)
     site.policy(policy, "default", **change)
     assert not opens(client, url)
+
+
+@pytest.mark.parametrize("place", ["policy", "rules", "platform"])
+def test_a_rollback_restores_a_password_but_not_its_sessions(
+    site: PrivateSite, client: CookieClient, place: str
+) -> None:
+    def call(method: str, path: str, body: object = None) -> Any:
+        status, response = site.gateways[0].internal(f"/api/v3/{path}", method, body)
+        assert status == 200, response
+        return json.loads(response)
+
+    policy = site.policy() if place == "policy" else None
+    url = site.app(policy)
+    rules = f"apps/{url.removeprefix('https://').partition('.')[0]}/rules"
+    path = {"policy": f"policies/{policy}", "rules": rules, "platform": "plugins"}[place]
+    stored = call("GET", rules) if place == "rules" else {}
+    kept = {name: stored[name] for name in ("routes", "upstreams") if name in stored}
+    # The other tests sign in as anna, and a sign-out of the platform's covers every app.
+    users = {"cy": USERS["anna"], "bo": USERS["bo"]}
+    bystander = CookieClient(*site.gateways)
+    try:
+        site.put(path, {**kept, "plugins": [{"sign_in": {"users": users}}]})
+        sign_in(client, url, "cy")
+        sign_in(bystander, url, "bo")
+        site.put(path, {**kept, "plugins": [{"sign_in": {"users": {"bo": users["bo"]}}}]})
+        removal = call("GET", "changes?limit=1")["changes"][0]
+        call("POST", "rollbacks?wait=30", {"generation": removal["generation"]})
+        assert (opens(client, url), opens(bystander, url)) == (False, True)
+        sign_in(client, url, "cy")
+    finally:
+        site.put("plugins", {})
 
 
 @pytest.mark.parametrize("place", ["app", "app without a cookie", "form"])

@@ -296,7 +296,7 @@ async def test_rolling_back_a_removal_keeps_later_removals():
         await set_people(gateway, ann=HASHES[1])
         removal = (await rows(gateway, "match=removed%20bo"))[-1]
         assert removal["rollback"]["effect"] == "Add bo to policy acme/notes"
-        assert "so does any session" in removal["rollback"]["warnings"][0]
+        assert "earlier password of bo works again" in removal["rollback"]["warnings"][0]
         await gateway.ok("POST rollbacks", {"generation": removal["generation"]})
         (plugin,) = (await gateway.ok("GET policies/notes?tenant=acme"))["plugins"]
         assert [each["users"] for each in plugin.values()] == [{"ann": HASHES[1], "bo": HASHES[0]}]
