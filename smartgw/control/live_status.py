@@ -113,8 +113,8 @@ class StatusView(Model):
     label: str = Field(examples=["Down"], description="What to call the state on a page.")
     chosen: bool = Field(
         examples=[False],
-        description="Whether it is paused, suspended, retired, removed or sleeping, as opposed to "
-        "having failed.",
+        description="Whether it is paused, suspended, retired, removed, sleeping or in "
+        "maintenance, as opposed to having failed.",
     )
     reason: StatusReason | None = Field(
         examples=["certificate_expired"],
@@ -156,6 +156,7 @@ class Status:
         standbys: The clusters that serve the reads of an app that is read-only.
         lost_cluster: The unreachable cluster that is the cause, if there is one.
         is_indirect: Whether the reason is about another app, to which a route leads.
+        is_maintenance: Whether the `fixed_error` is a maintenance page.
         is_ready_to_switch: Whether every gateway would serve this custom domain's visitors.
     """
 
@@ -170,6 +171,7 @@ class Status:
     standbys: tuple[str, ...] = ()
     lost_cluster: str = ""
     is_indirect: bool = False
+    is_maintenance: bool = False
     is_ready_to_switch: bool = False
 
     @property
@@ -184,6 +186,8 @@ class Status:
 
     def words(self) -> dict[str, Any]:
         """Return `label` and `chosen`. Nobody chose that an app fails for want of another."""
+        if self.is_maintenance:
+            return {"label": "In maintenance", "chosen": True}
         return status_words(self.state.value, None if self.is_indirect else self.reason)
 
     def step_for(self, reader: Reader) -> str | None:

@@ -143,8 +143,8 @@ class HealthSummary(Model):
     message: str = Field(examples=["Nothing is wrong."])
     turned_off: str = Field(
         examples=[""],
-        description="How many apps and domains are suspended, paused or sleeping, in words. If "
-        "`state` is `ok`, `message` includes it.",
+        description="How many apps and domains are suspended, paused, sleeping or in "
+        "maintenance, in words. If `state` is `ok`, `message` includes it.",
     )
     healthy: bool = Field(
         description="Whether no problem is critical. An app may be down for 10 seconds before that "

@@ -2,26 +2,29 @@
 
 from collections import Counter
 from collections.abc import Iterable
+from typing import Final
 
 from smartgw.base.wording import pluralize
-from smartgw.control.live_status import Status, Transition
+from smartgw.control.live_status import Status
 
 type _Group = tuple[str, str]
 """A noun and an adjective, such as ("app", "suspended")."""
+_COUNTED: Final = frozenset(
+    (("app", "in maintenance"), ("app", "sleeping"), ("app", "suspended"), ("domain", "paused"))
+)
 
 
 class ChosenStates:
-    """Follows the transitions of apps and domains."""
+    """Follows the statuses of apps and domains."""
 
     def __init__(self) -> None:
         self._total = Counter[_Group]()
         self._by_app: dict[str, Counter[_Group]] = {}
 
-    def record(self, transition: Transition) -> None:
-        """Update the counts."""
-        app_id = transition.app_id or ""
-        for status, step in ((transition.before, -1), (transition.after, 1)):
-            if (group := _group(transition.kind, status)) is not None:
+    def record(self, kind: str, app_id: str, before: Status | None, after: Status | None) -> None:
+        """Update the counts. `kind` is as in a `Transition`."""
+        for status, step in ((before, -1), (after, 1)):
+            if (group := _group(kind, status)) is not None:
                 own = self._by_app.setdefault(app_id, Counter())
                 own[group] += step
                 self._total[group] += step
@@ -45,5 +48,4 @@ def _group(kind: str, status: Status | None) -> _Group | None:
     if status is None:
         return None
     group = kind, status.words()["label"].lower()
-    is_counted = group in (("app", "suspended"), ("app", "sleeping"), ("domain", "paused"))
-    return group if is_counted else None
+    return group if group in _COUNTED else None

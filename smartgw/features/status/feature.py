@@ -17,7 +17,6 @@ from smartgw.features.hosts.feature import HostsFeature
 from smartgw.features.status.apps.findings import APP_DOWN, APP_FAILING
 from smartgw.features.status.apps.tracker import AppStatuses
 from smartgw.features.status.avoided_hosts import HOST_AVOIDED, AvoidedHosts
-from smartgw.features.status.chosen import ChosenStates
 from smartgw.features.status.hostname_problems import HOSTNAME_MISCONFIGURED
 from smartgw.features.status.hostnames import HostnameStatuses
 from smartgw.routing.model_catalog import Deployment
@@ -42,8 +41,7 @@ class StatusFeature(Feature, Statuses):
     ) -> None:
         super().__init__(context)
         self._certificates = certificates
-        self._chosen = ChosenStates()
-        self._listeners: list[Callable[[Transition], None]] = [self._chosen.record]
+        self._listeners: list[Callable[[Transition], None]] = [self._count_paused]
         self._avoided = AvoidedHosts(context, hosts.known)
         self.apps = AppStatuses(
             context,
@@ -136,7 +134,12 @@ class StatusFeature(Feature, Statuses):
         impaired = self.apps.impaired(tenants)
         state = self.context.state
         own = (app.app_id for name in tenants or () for app in state.find(App, BY_TENANT, name))
-        return replace(impaired, turned_off=self._chosen.describe(None if tenants is None else own))
+        turned_off = self.apps.chosen.describe(None if tenants is None else own)
+        return replace(impaired, turned_off=turned_off)
+
+    def _count_paused(self, change: Transition) -> None:
+        if change.kind == "domain":
+            self.apps.chosen.record(change.kind, change.app_id or "", change.before, change.after)
 
     def _publish(self, transition: Transition) -> None:
         for listener in tuple(self._listeners):

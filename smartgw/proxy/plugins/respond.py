@@ -41,7 +41,8 @@ class RespondPlugin(Plugin):
             lines.append(b"Retry-After: %d" % wait)
         self.fixed_status = status
         # Without a status, this is a maintenance page, which is meant to be removed again.
-        self._is_refusal = "status" in settings and status >= 400
+        self.is_maintenance = "status" not in settings
+        self._is_refusal = not self.is_maintenance and status >= 400
         self._answer = PluginAnswer(status, tuple(lines), body)
         self._exempt_networks = Networks()
         self._exempt_networks.read(settings, "except", allowed=True)

@@ -64,6 +64,7 @@ class PluginEntry:
         text: the entry as canonical JSON. Entries with equal text are the same guard.
         guard: whether the plugin can reject a request. If so, see `admits`.
         fixed_status: the status with which the plugin answers instead of the app, or 0.
+        is_maintenance: whether that answer is a maintenance page.
         signs_in: whether the plugin needs the visitor's session.
         needs_provider: whether visitors sign in through the identity provider.
         prompts: whether the plugin can make a browser prompt for a password.
@@ -77,6 +78,7 @@ class PluginEntry:
 
     guard: bool = False
     fixed_status: int = 0
+    is_maintenance: bool = False
     signs_in: bool = False
     needs_provider: bool = False
     prompts: bool = False

@@ -314,7 +314,7 @@ def _all_destinations(
         return min(statuses, key=lambda status: (not status.reason, not _is_sleeping(status)))
     if len(failed) == len(proxied or results):
         return failed[0]
-    return replace(failed[0], state=LiveState.DEGRADED)
+    return replace(failed[0], state=LiveState.DEGRADED, is_maintenance=False)
 
 
 def _is_sleeping(status: Status) -> bool:
@@ -449,6 +449,10 @@ def _destination(app: App, destination: RouteOrModel, facts: Facts) -> Status:
         key=lambda status: (not status.live, status.reason is not None),
         default=None,
     ) or fault("upstream_missing", app.app_id)
+    if destination.is_maintenance:
+        step = f"To end it, remove the respond plugin from the rules. {best.next_step}"
+        message = "The app shows a maintenance page."
+        best = replace(best, message=message, next_step=step, is_maintenance=True)
     # The default route stands for the whole app.
     if best.reason and destination.label and not destination.is_default:
         return replace(best, message=f"{best.message} This affects {destination.label}.")

@@ -48,11 +48,13 @@ class RouteOrModel(NamedTuple):
     Attributes:
         label: How messages name it, or empty for an app that has neither routes nor models.
         is_default: It gets every request that matches nothing else.
+        is_maintenance: It answers with a maintenance page.
     """
 
     label: str
     targets: tuple[Target, ...]
     is_default: bool = False
+    is_maintenance: bool = False
 
 
 def url_key(tenant: str, url: str) -> str:
@@ -65,7 +67,7 @@ def destinations(app: App, document: bytes | None) -> tuple[RouteOrModel, ...] |
     if (rules := parse_rules(document)) is None:
         return None
     if answer := _fixed_answer(rules.plugins):
-        return (RouteOrModel("", (answer,)),)
+        return (RouteOrModel("", (answer,), is_maintenance=_is_maintenance(rules.plugins)),)
     if app.access is not None and app.access.catalog is not None:
         return tuple(
             RouteOrModel(
@@ -84,7 +86,8 @@ def destinations(app: App, document: bytes | None) -> tuple[RouteOrModel, ...] |
         targets = tuple(_targets(app, rules, route))
         is_default = _ANY_REQUEST in route.matches
         label = route.name and f'route "{route.name}"'
-        distinct.setdefault((targets, is_default), RouteOrModel(label, targets, is_default))
+        destination = RouteOrModel(label, targets, is_default, _is_maintenance(route.plugins))
+        distinct.setdefault((targets, is_default), destination)
     return tuple(distinct.values())
 
 
@@ -115,3 +118,7 @@ def _targets(app: App, rules: Rules, route: Route) -> Iterator[Target]:
 def _fixed_answer(plugins: tuple[PluginEntry, ...]) -> StatusUpstream | None:
     statuses = (plugin.fixed_status for plugin in plugins if plugin.fixed_status)
     return next(map(StatusUpstream, statuses), None)
+
+
+def _is_maintenance(plugins: tuple[PluginEntry, ...]) -> bool:
+    return next((plugin.is_maintenance for plugin in plugins if plugin.fixed_status), False)

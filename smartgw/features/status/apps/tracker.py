@@ -35,6 +35,7 @@ from smartgw.features.status.apps.routes import (
     destinations,
 )
 from smartgw.features.status.apps.upstreams import Upstreams
+from smartgw.features.status.chosen import ChosenStates
 from smartgw.routing.app_config import AppState
 from smartgw.routing.model_catalog import Deployment
 from smartgw.state.config_state import ConfigState, StateDiff
@@ -126,6 +127,7 @@ class AppStatuses:
         self._still_down: dict[str, float] = {}
         """Like `_down_since`, until the router can serve the app."""
         self._resume_until = 0.0
+        self.chosen = ChosenStates()
 
     def start(self, tasks: Tasks) -> None:
         """Start following hosts and clusters."""
@@ -429,6 +431,8 @@ class AppStatuses:
             self._counts[before.state] -= 1
         if self._serving.get(app_id) != served_before:
             self.on_change(app_id)
+        # Whether a state is chosen can change without a transition.
+        self.chosen.record("app", app_id, before, after)
         if (before and (before.state, before.reason)) != (after and (after.state, after.reason)):
             self._publish(
                 Transition(kind="app", name=app_id, app_id=app_id, before=before, after=after)
@@ -511,7 +515,8 @@ def _for_hostnames(app_id: str, status: Status) -> Status:
 
 
 def _is_impaired(app: App, status: Status) -> bool:
-    return status.state in _WORST_FIRST and app.state is AppState.ACTIVE
+    is_meant_to_serve = app.state is AppState.ACTIVE and not status.is_maintenance
+    return is_meant_to_serve and status.state in _WORST_FIRST
 
 
 def _dated(status: Status, before: Status | None) -> Status:
