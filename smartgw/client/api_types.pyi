@@ -1692,7 +1692,6 @@ class TenantRow(TypedDict):
     record: TenantResource | None
 
 class TenantToken(TypedDict):
-    id: str
     name: str
     permissions: list[str]
     apps: list[str] | None

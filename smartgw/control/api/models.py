@@ -161,7 +161,8 @@ class SearchedPage(Page):
     match: str = Field(
         default="",
         max_length=MAX_PASTED,
-        description="Only items whose name, app, tenant or label has this text or URL's hostname.",
+        description="Only items whose name, app, tenant or label has this text, or this URL's "
+        "hostname.",
     )
     count: Flag = Field(
         default=False, description="Whether to return `found`, which takes longer in a long list."

@@ -146,7 +146,7 @@ class RolloutView(RolloutSummary):
     )
     diff: list[RecordDiff] | None = Field(
         default=None,
-        description=("Present only with `?diff=true`. Covers the first 20 records."),
+        description="Present only with `?diff=true`. Covers the first 20 records.",
     )
 
 

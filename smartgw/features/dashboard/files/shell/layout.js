@@ -14,7 +14,7 @@ import { brand, problemCount, sidebar } from "./sidebar.js";
 const ERROR_TITLES = { 403: "You do not have access to this page", 404: "Not found" };
 
 const SUSPENDED =
-  "Your tenant is suspended, so its apps are not served and you cannot make changes. Ask the operator to resume it.";
+  "Your tenant is suspended, so its apps are not served and you cannot make changes. To have it resumed, contact support.";
 
 /** Whether the navigation is expanded on a phone. */
 let isMenuOpen = false;

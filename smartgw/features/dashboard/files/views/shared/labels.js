@@ -32,7 +32,7 @@ export function labelsButton({ name, labels, words, save }) {
           .map((pair) => pair.join("="))
           .join("\n"),
         placeholder: "customer=Corner Bakery",
-        help: "One KEY=VALUE per line. Searches find it by these.",
+        help: "One KEY=VALUE per line. You can search for labels.",
       }),
       command: ({ labels: text }) => (text.trim() ? command(...words(linesOf(text))) : ""),
       success: "The labels were saved.",

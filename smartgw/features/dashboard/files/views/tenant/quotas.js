@@ -146,7 +146,7 @@ export function quotasCard(record, quotas) {
     .sort((left, right) => Number(needsAttention(right)) - Number(needsAttention(left)));
   const notes = [
     showsAll ? "API rates are counted per gateway." : "All other quotas have room.",
-    !isOperator() && "Ask your operator if you need more.",
+    !isOperator() && "Ask support if you need more.",
     isOperator() && record.tenant === DEFAULT_TENANT && "The defaults do not limit operators here.",
   ];
   const actions = button({
