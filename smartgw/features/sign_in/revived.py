@@ -1,4 +1,4 @@
-"""Finds the sessions that a password would revive when it is listed again. Does no I/O."""
+"""Finds the sessions that a password would revive when it is listed again."""
 
 from collections.abc import Iterator
 

@@ -64,7 +64,7 @@ DOES_IO = _patterns("""
     smartgw.features.hosts.tunnels: addresses departures enrollments handover handshakes inventories
         joining keys readiness replicas
     smartgw.features.remote: source
-    smartgw.features.sign_in: failures form logins records
+    smartgw.features.sign_in: failures form logins records revived
     smartgw.features.sign_in.links: pages records
     smartgw.features.status: apps avoided_hosts domain_propagation hostnames
     smartgw.features.status.outages: evidence reader store
