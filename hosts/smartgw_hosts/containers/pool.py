@@ -236,7 +236,8 @@ class ContainerPool(AppPool):
         """Record a change of `up` for `problem`."""
         if self.up:
             if self._down_since < float("inf"):  # it has woken, and may never sleep again
-                self._was_idle, self._stop_expected_until = False, 0.0
+                self._was_idle = False
+                self._stop_expected_until = 0.0
             self._was_up = True
             self._down_since = float("inf")
         else:

@@ -67,7 +67,7 @@ def test_keywords_belong_to_sections(build: Path) -> None:
 
 async def test_search_answers_questions_and_finds_names(site: str, chromium: Chromium) -> None:
     for question, answer in ANSWERS.items():
-        async with chromium.page(f"{site}features/routes/index.html") as page:
+        async with chromium.page(f"{site}routing/routes/index.html") as page:
             await page.wait_for(f"{STATUS} == ''")
             await page.press("/")
             await page.wait_for(f"{DIALOG}.activeElement?.name == 'search'")
