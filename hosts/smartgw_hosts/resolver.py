@@ -18,6 +18,7 @@ from typing import Final
 
 from smartgw_hosts.http.tls_client import TlsClient
 from smartgw_hosts.http.writer import FlushQueue
+from smartgw_hosts.listen_queue import connect_when_there_is_room
 from smartgw_hosts.race import race
 from smartgw_hosts.segments import adopt_socket, connect_socket
 
@@ -175,8 +176,14 @@ class CachingResolver:
         port: int,
         tls: ssl.SSLContext | None = None,
         server_name: str = "",
+        *,
+        usual_seconds: float | None = None,
     ) -> tuple[asyncio.Transport, P]:
-        """Connect to the first of a name's addresses that works. Raises OSError."""
+        """Connect to the first of a name's addresses that works. Raises OSError.
+
+        If the server's listen queue may be full, `usual_seconds` is how long connecting takes
+        when it is not.
+        """
         untried = list(await self.resolve(name))
         failure: OSError | None = None
         while untried:
@@ -189,6 +196,8 @@ class CachingResolver:
                     for slower in untried[: untried.index(ip)]:
                         self.reject(name, slower)
                     attempted = [ip]
+                elif usual_seconds is not None:
+                    sock = await connect_when_there_is_room(untried[0], port, usual_seconds)
                 connection = await _open(
                     factory, (attempted[0], port), sock, tls, server_name or name
                 )

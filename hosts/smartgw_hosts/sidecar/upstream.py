@@ -14,6 +14,7 @@ from smartgw_hosts import system
 from smartgw_hosts.http.heads import (
     RequestHead,
 )
+from smartgw_hosts.listen_queue import SMALLEST_QUEUE
 from smartgw_hosts.pinned_tls import key_hash
 from smartgw_hosts.protocol.addresses import Address
 from smartgw_hosts.protocol.messages import APP_UNREACHABLE, APP_UNRESPONSIVE
@@ -129,6 +130,8 @@ class AppPool:
         self._prune_timer: asyncio.TimerHandle | None = None
         self._closed = False
         self._connected_at = float("-inf")
+        self._dialing = 0
+        self._fastest_dial: float | None = None
         self._restarting_until = -math.inf
         self._probe_factor = 1 if self.tls is None else REMOTE_PROBE_FACTOR
         self._wake = asyncio.Event()
@@ -178,6 +181,7 @@ class AppPool:
     ) -> tuple[asyncio.Transport, P]:
         """Open a connection with this protocol. Raises OSError, including TimeoutError."""
         started_at = time.monotonic()
+        self._dialing += 1
         try:
             async with asyncio.timeout(CONNECT_TIMEOUT):
                 opened_connection = await self._open_transport(factory)
@@ -186,7 +190,10 @@ class AppPool:
             if error.errno not in _LOCAL_ERRNOS and self._connected_at < started_at:
                 self._set_state(connect_failure(error))
             raise
+        finally:
+            self._dialing -= 1
         self._connected_at = time.monotonic()
+        self._fastest_dial = min(self._fastest_dial or math.inf, self._connected_at - started_at)
         if not self.http2 and not self._has_health_check:
             self._set_state(None)
         return opened_connection
@@ -200,9 +207,15 @@ class AppPool:
             return await loop.create_unix_connection(factory, provider.address.socket)
         is_localhost = self.host == LOCALHOST
         settled = self._loopbacks.settled(self.port) if is_localhost else None
+        may_be_full = system.IS_LINUX and len(self._open) + self._dialing > SMALLEST_QUEUE
         try:
             transport, protocol = await self._resolver.connect(
-                factory, settled or self.host, self.port, self.tls, self._server_name or self.host
+                factory,
+                settled or self.host,
+                self.port,
+                self.tls,
+                self._server_name or self.host,
+                usual_seconds=self._fastest_dial if may_be_full else None,
             )
         except ConnectionRefusedError:
             if is_localhost and self._loopbacks.follow(self.port):

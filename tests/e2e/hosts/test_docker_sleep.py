@@ -85,15 +85,18 @@ def site(shared_site: Site) -> Iterator[Site]:
 
 
 def test_a_crowd_at_two_gateways_starts_a_container_once(site: Site) -> None:
+    """The container's server has a listen queue of only 9."""
     site.run("shop-1", "shop")
     for round_number in (1, 2, 3):
         site.wait_until_running()
         wait_for_state(site.gateways, "shop", "sleeping")
         assert all("workload_rejected" not in each.problems() for each in site.gateways)
-        statuses, seconds = send_crowd(site.gateways, "shop", path=SCRIPT)
+        sent_at = time.monotonic()
+        statuses, first = send_crowd(site.gateways, "shop", path=SCRIPT)
+        last = time.monotonic() - sent_at
         assert statuses == {200: CROWD}
         assert site.starts("shop-1") == 1 + round_number
-        print(f"\nThe first response came after {seconds:.2f} s")
+        print(f"\nThe first response came after {first:.2f} s, and the last after {last:.2f} s")
     site.wait_until_running()
     started_at = time.monotonic()
     site.engine.run("docker start shop-1")

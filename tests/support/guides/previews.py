@@ -19,7 +19,6 @@ class Handler(BaseHTTPRequestHandler):
     do_POST = do_GET
 
 signal.signal(signal.SIGTERM, lambda *_: sys.exit("stopped"))
-ThreadingHTTPServer.request_queue_size = 1024
 server = ThreadingHTTPServer(("127.0.0.1", int(os.environ["PORT"])), Handler)
 print("listening", flush=True)
 server.serve_forever()

@@ -93,7 +93,7 @@ DOES_IO = _patterns("""
     smartgw_dns: authority forwarder server
     smartgw_hosts: agent boot file_watch files joining keyfile machine middleware nats_client
         key_exchange pinned_tls resolver segments servers signals system tasks ticks write_guard
-        race text verified_tls version
+        listen_queue race text verified_tls version
     smartgw_hosts.containers: agent directory docker image_labels pool sleep
     smartgw_hosts.containers.kubernetes: client credentials external_names mirror source
     smartgw_hosts.deploy: app_check checks comparison control reads
