@@ -132,7 +132,7 @@ def create_features(context: Context) -> Features:
     # The optional features, which the core reaches only through hooks and `Extensions`.
     certificates = CertificatesFeature(context, dns)
     probes = ProbesFeature(context)
-    sleep = SleepFeature(context, tunnels)
+    sleep = SleepFeature(context, hosts, tunnels)
     expiry = ExpiryFeature(context, deletions, changes)
     optional = (
         certificates,

@@ -42,6 +42,7 @@ class KnownHosts:
         discovery: the discovery service, or None until it has been loaded.
         with_served_apps: moves the apps that a host does not serve to its `refused_apps`.
         unsettled: IDs of the hosts for which `with_served_apps` may change at any time.
+        on_served: callbacks that get an app's ID as soon as it has its first healthy host.
     """
 
     def __init__(
@@ -58,6 +59,7 @@ class KnownHosts:
         self.discovery: Discovery | None = None
         self.with_served_apps: Callable[[HostRecord], HostRecord] = lambda host: host
         self.unsettled: Set[str] = frozenset()
+        self.on_served: list[Callable[[str], None]] = []
         self._followers: list[set[str]] = []
         self._routed_apps: dict[str, tuple[str, ...]] = {}
         self._routed_by_app: dict[str, set[str]] = {}
@@ -151,7 +153,11 @@ class KnownHosts:
 
     def _index(self, host_id: str, apps: tuple[str, ...]) -> None:
         """Record the apps for which a host is healthy and not drained."""
+        first_served = [app_id for app_id in apps if app_id not in self._routed_by_app]
         _reindex(self._routed_apps, self._routed_by_app, host_id, apps)
+        for app_id in first_served:
+            for listener in self.on_served:
+                listener(app_id)
 
     def serving(self, app_id: str) -> Iterator[HostRecord]:
         """Yield the healthy, undrained hosts of an app."""

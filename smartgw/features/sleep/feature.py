@@ -12,6 +12,7 @@ from smartgw.control.feature import Feature
 from smartgw.control.health.heartbeat import GatewayReport, first_ages
 from smartgw.control.live_status import Wake
 from smartgw.features.apps.queries import REASSIGNED, changed_apps, get_app
+from smartgw.features.hosts.feature import HostsFeature
 from smartgw.features.hosts.tunnels.feature import TunnelsFeature
 from smartgw.features.sleep.data.extension import APP_WANTED, FAILED_WAKES
 from smartgw.features.sleep.tracker import QUIET_SECONDS, Sleeper, SleepTracker
@@ -45,7 +46,7 @@ class SleepFeature(Feature):
     problems = (VISITS_UNKNOWN,)
     stops_first = True
 
-    def __init__(self, context: Context, tunnels: TunnelsFeature) -> None:
+    def __init__(self, context: Context, hosts: HostsFeature, tunnels: TunnelsFeature) -> None:
         super().__init__(context)
         self._agents = tunnels.service.inventories
         self._tracker = SleepTracker(self._sleeper, self._changed)
@@ -70,6 +71,7 @@ class SleepFeature(Feature):
             changes=self._take_changes,
             is_urgent=True,
         )
+        hosts.known.on_served.append(self._note_host)
         context.heartbeat.reporters.append(lambda: {"wanted": self._reported_wants()})
 
     async def load(self) -> None:
@@ -137,6 +139,11 @@ class SleepFeature(Feature):
         self._wanted_here[app_id] = now
         self._tracker.want(app_id, now)
         self._has_new_want.set()
+
+    def _note_host(self, app_id: str) -> None:
+        is_wanted = app_id in self._tracker.wanted
+        if is_wanted and self._owner(app_id) in (None, self.context.settings.cluster):
+            self._tracker.note_host(app_id, time.monotonic())
 
     def _wake_for_good(self, app_id: str) -> None:
         """Start an app that has lost its idle time, because no request will do so any longer."""

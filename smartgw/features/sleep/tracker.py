@@ -12,6 +12,8 @@ from smartgw.proxy.sleep import REPEAT_SECONDS
 
 QUIET_SECONDS: Final = 2 * REPEAT_SECONDS
 """If no gateway has said for this long that it wants an app, no request waits for it."""
+STATUS_LAG_SECONDS: Final = 2.0
+"""How long a `Sleeper` may take to show a new host, because hosts are sampled."""
 _UNKNOWN_RETRY_SECONDS: Final = 2.0
 _IDLE_RECHECK_SECONDS: Final = 30.0
 """How soon to notice that another gateway has had a visit of an app that nobody has stopped."""
@@ -38,7 +40,8 @@ class Wanted:
     """One wake of an app, however many requests ask for it.
 
     Attributes:
-        served_at: When a host became healthy, if one has.
+        served_at: If a host has become healthy, the time from which a lack of hosts means that the
+            app has stopped again.
     """
 
     began: float
@@ -79,9 +82,16 @@ class SleepTracker:
         else:
             self._fall_asleep(app_id)
         if app.is_served:
-            if (wake := self.wanted.get(app_id)) is not None and wake.served_at is None:
-                wake.served_at = now
+            self._served(app_id, now)
             self._remove(self.failed, app_id)
+
+    def note_host(self, app_id: str, now: float) -> None:
+        """Note a healthy host, which may crash before `update` ever sees it."""
+        self._served(app_id, now + STATUS_LAG_SECONDS)
+
+    def _served(self, app_id: str, at: float) -> None:
+        if (wake := self.wanted.get(app_id)) is not None:
+            wake.served_at = at if wake.served_at is None else min(wake.served_at, at)
 
     def forget(self, app_id: str) -> None:
         """Forget an app that no longer sleeps, or that is no longer the same app."""

@@ -5,6 +5,7 @@ Run with `-s` to see the measurements.
 
 import json
 import os
+import signal
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -93,6 +94,9 @@ def test_a_preview_wakes_once_sleeps_and_leaves_nothing_when_it_expires(
                 assert api.request(f"{app}.{BASE_DOMAIN}").status == 404
                 subprocess.run([*BACKEND, "deploy", "new-cart"], check=True)
                 wait_for_state(gateways, app, "sleeping")
+                assert api.request(f"{app}.{BASE_DOMAIN}").status == 200
+                # This is usually too soon for the app's status to have shown a healthy host.
+                os.killpg(int(log.with_name("pid").read_text()), signal.SIGKILL)
                 assert api.request(f"{app}.{BASE_DOMAIN}").status == 200
             finally:
                 subprocess.run([*BACKEND, "remove", "new-cart"], check=True)

@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 from smartgw.control.visits import STORED_LAG_SECONDS, Evidence
-from smartgw.features.sleep.tracker import QUIET_SECONDS, Sleeper, SleepTracker
+from smartgw.features.sleep.tracker import QUIET_SECONDS, STATUS_LAG_SECONDS, Sleeper, SleepTracker
 from smartgw.proxy import sleep
 from tests.support.in_process.scripted_router import Scenario, Script
 
@@ -56,6 +56,16 @@ def test_requests_share_a_wake_until_the_app_has_stopped_again() -> None:
     tracker.end_wakes(13.5 + QUIET_SECONDS)
     assert not tracker.wanted
     assert not tracker.failed
+
+
+def test_an_app_that_crashes_before_its_status_shows_a_host_is_wanted_again() -> None:
+    tracker = Tracker(ASLEEP)
+    tracker.want("shop", 10)
+    tracker.note_host("shop", 12)
+    tracker.want("shop", 12.5)  # the app may be running
+    assert tracker.wanted["shop"].began == 10
+    tracker.want("shop", 13 + STATUS_LAG_SECONDS)
+    assert tracker.wanted["shop"].began == 13 + STATUS_LAG_SECONDS
 
 
 @pytest.mark.parametrize("ending", [AWAKE, None])
