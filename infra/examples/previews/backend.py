@@ -143,7 +143,10 @@ def deploy(branch: str) -> None:
                 (folder / "app.toml").write_text(next(each for each in lines if each not in taken))
         shutil.rmtree(folder / "next", ignore_errors=True)
         clone = ["git", "clone", "--quiet", "--depth=1", f"--branch={branch}"]
-        subprocess.run([*clone, "--", os.environ["REPOSITORY"], folder / "next"], check=True)
+        if subprocess.call([*clone, "--", os.environ["REPOSITORY"], folder / "next"]):
+            raise OSError(f"cannot clone the branch {branch}")
+        if not os.access(folder / "next" / "start", os.X_OK):
+            raise OSError(f"the branch {branch} needs an executable file named start")
         stop(name)
         shutil.rmtree(folder / "code", ignore_errors=True)
         (folder / "next").rename(folder / "code")
@@ -178,7 +181,11 @@ class Events(BaseHTTPRequestHandler):
         self.end_headers()
         actions = {"app.wanted": start, "app.idle": stop, "app.expired": clean_up}
         if event["type"] in actions:
-            handle(actions[event["type"]], event["data"]["app_id"])
+            name = event["data"]["app_id"]
+            try:
+                handle(actions[event["type"]], name)
+            except OSError as error:
+                print(f"error: {event['type']} for {name}: {error}", file=sys.stderr)
 
 
 def listen(port: str) -> None:
@@ -194,7 +201,7 @@ def main(arguments: list[str]) -> None:
         sys.exit(f"error: set {' and '.join(missing)}")
     try:
         commands[arguments[0]](arguments[1])
-    except (OSError, subprocess.CalledProcessError) as error:
+    except OSError as error:
         sys.exit(f"error: {error}")
 
 

@@ -290,7 +290,7 @@ def _guarded_paths(entries: Mapping[str, ContainerEntry]) -> dict[str, list[str]
 
 def _not_allowed(app_id: str) -> str:
     return (
-        f"the agent's enrollment does not allow the app {app_id!a}; correct the smartgw.app label, "
+        f"the agent's enrollment does not allow the app {app_id!a}; correct the app's name, "
         "or join the agent with a token whose --app patterns include this app"
     )
 
