@@ -103,7 +103,7 @@ class Gateway:
         self.service = CertificateService(
             settings=lambda: self.settings,
             encryptor=encryptor,
-            make_nats=partial(create_nats_client, settings, "certificates", lambda: None),
+            make_nats=partial(create_nats_client, settings, "certificates"),
             nameserver=lambda: no_zones,
             state=lambda: self.state.state,
             uploaded=lambda: self.files,
