@@ -580,7 +580,7 @@ async def test_an_outage_delays_other_names_until_an_operator_renews(
         gateway.serve_hostnames(NAME, other)
         await asyncio.sleep(0.3)  # several times the delay before a first order
         assert ca.orders() == 0
-        assert "orders are paused" in gateway.problems(other)[CERTIFICATE_NEEDED].facts["why"]
+        assert "Orders are paused" in gateway.problems(other)[CERTIFICATE_NEEDED].facts["why"]
 
         assert await gateway.orders.renew(NAME)
         await gateway.certificate()
