@@ -37,7 +37,8 @@ def _gateway_bytes(supervisor: int, proc: Path) -> int:
     control = _own_bytes(gateways[-1], proc)
     # What a worker holds beyond that is its connections, with which a new worker does not start.
     workers = (min(_own_bytes(pid, proc), control) for pid in _children(gateways[-1], proc))
-    return control + sum(workers)
+    # A gateway without workers is a single process, and two need a third more for the same records.
+    return control + (sum(workers) or control // 3)
 
 
 def _children(pid: int, proc: Path) -> Iterator[int]:

@@ -40,6 +40,7 @@ def process(pid: int, command: str, mib: int, children: str = "") -> dict[str, s
         (meminfo(129), "about 130 MiB .* only 129 MiB .* stop it"),
         (meminfo(10, swap=120), None),
         (meminfo(180) | process(5, "worker", 900), None),  # it is full of connections
+        (meminfo(119) | process(4, SERVE, 90), "about 120 MiB"),  # it will also have a worker
         (V2, "only 12 MiB"),
         (V2 | {"sys/fs/cgroup/unit/memory.stat": f"inactive_file {200 * MIB}\n"}, None),
         (V2 | {"sys/fs/cgroup/unit/memory.max": "max\n"}, None),
