@@ -121,8 +121,10 @@ class Installation:
         """Make a model call, and wait until the gateway has written its usage to the bucket."""
 
         def revision() -> int:
-            info = jetstream_request(self.nats, jetstream.bucket_info_subject("smartgw-usage"))
-            return int(info.get("state", {}).get("last_seq", 0))
+            # The bucket also has other documents, such as the apps' last visits.
+            tables = json.dumps({"last_by_subj": "$KV.smartgw-usage.tables.>"}).encode()
+            last = jetstream_request(self.nats, "$JS.API.STREAM.MSG.GET.KV_smartgw-usage", tables)
+            return int(last.get("message", {}).get("seq", 0))
 
         before = revision()
         call = json.dumps({"model": "m", "messages": [{"role": "user", "content": "hi"}]}).encode()
