@@ -22,8 +22,8 @@ from smartgw_hosts.ticks import next_tick
 
 MAX_UNSENT_BYTES = 1 << 20
 """Maximum size of the write buffer. Only a peer that has stopped reading exceeds it."""
-PARSE_BATCH_BYTES = 2_048
-"""Bytes parsed before yielding, because a full read could block the event loop for milliseconds."""
+PARSE_BATCH_BYTES = 65_536
+"""Bytes parsed before yielding. With much less, a busy event loop would fall behind the server."""
 
 
 @dataclass(frozen=True, slots=True)

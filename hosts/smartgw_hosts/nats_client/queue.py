@@ -1,6 +1,6 @@
 """Queues NATS messages until discovery handles them.
 
-Messages are handled in small batches so that they do not delay requests. Slow work, such as
+Messages are handled in batches that take turns with the event loop's other work. Slow work, such as
 verifying signatures, runs in a thread.
 """
 
@@ -18,15 +18,15 @@ from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger
 
 MAX_QUEUED_BYTES = 32 << 20
 """Maximum size of unhandled messages across all subscriptions."""
-ITERATION_SECONDS, BATCH_SECONDS = 0.000_04, 0.000_1
+ITERATION_SECONDS, BATCH_SECONDS = 0.005, 0.01
 """Time budgets for handlers: per event loop iteration, and across consecutive iterations before a
-pause.
+pause. A gateway's background jobs take turns of 20 ms, and would starve much shorter ones.
 """
-BACKLOG_ITERATION_SECONDS, BACKLOG_BATCH_SECONDS = 0.000_1, 0.001
+BACKLOG_ITERATION_SECONDS, BACKLOG_BATCH_SECONDS = 0.02, 0.02
 """The budgets that apply when a queue is more than half full or a message has waited too long."""
 BACKLOG_AGE_SECONDS = 5.0
 """Queueing delay that counts as a backlog: a third of the default host lease."""
-HURRY_ITERATION_SECONDS = 0.001
+HURRY_ITERATION_SECONDS = 0.02
 """The budget per iteration while no requests are being served. There are no pauses in that mode."""
 PAUSE_SECONDS = 0.001
 """Pause between batches. A request needs several loop iterations, so yielding once is
