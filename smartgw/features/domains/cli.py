@@ -317,7 +317,8 @@ def _advice(claim: Domain, required: Sequence[DomainRecord]) -> str:
         has_old_server = claim["status"]["reason"] == "wrong_address"
         if has_old_server and not claim.get("ready_to_switch", True):
             return f"once it is ready to switch, or if it has no visitors, set {records}"
-        return f"set {records}"
+        is_set = not has_old_server and all(record["verified"] for record in required)
+        return f"keep {records}" if is_set else f"set {records}"
     if all(record["verified"] for record in required):
         return f"no changes are needed. It works with {records}"
     if any(record["verified"] for record in required):

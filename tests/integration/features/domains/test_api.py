@@ -126,6 +126,9 @@ async def test_only_the_record_that_was_found_is_said_to_work(
     assert ("no changes are needed" in advice) == is_verified
     assert ("set this record" in advice) != is_verified
     assert ("was not found" in advice) == (verdict is not ProofVerdict.PROVEN)
+    shown["status"] |= {"live": False, "reason": "no_hosts"}
+    while_down = "\n".join(cli._instructions([shown], show_all=True))
+    assert ("keep this record" in while_down) == is_verified
     assert (f"which leads to {finding.seen}" in advice) == (base != SETTINGS.base_domain)
 
 
