@@ -110,7 +110,9 @@ def create_features(context: Context) -> Features:
     domains = DomainsFeature(context, dns)
     tenants: TenantsFeature = TenantsFeature(context, hosts, pending_changes, count_rollouts)
     rollouts = RolloutsFeature(context)
-    changes = ChangesFeature(context, deletions, dns, domains, rollouts)
+    changes = ChangesFeature(
+        context, deletions, dns, domains, rollouts, sign_in.end_revived_sessions
+    )
     usage = UsageFeature(context)
     core = (
         clusters,

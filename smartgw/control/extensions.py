@@ -12,7 +12,6 @@ if TYPE_CHECKING:
 
     from smartgw.control.api.operations import Operation
     from smartgw.proxy.auth.jwt import Caller
-    from smartgw.state.interface import Committed
     from smartgw.state.quorum import LostQuorum
     from smartgw.state.service import SyncedState
     from smartgw_hosts.joining.messages import NatsAccess
@@ -107,11 +106,6 @@ class Extensions:
     """Returns whether requests for a domain arrive at the gateways."""
     answers_dns_challenge: Callable[[str], bool] = lambda name: False
     """Returns whether the gateways can publish a CA's DNS challenge at a name."""
-    end_revived_sessions: Callable[[Committed, float], Awaitable[bool]] | None = None
-    """Ends the sessions, up to a Unix time, of passwords that a change has brought back.
-
-    Returns False if that could not be stored.
-    """
     remote_gateways: RemoteGateways = field(default_factory=RemoteGateways)
     remote_mode: RemoteMode | None = None
     """Set if this gateway has `state.sources`."""

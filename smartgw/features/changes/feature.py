@@ -6,7 +6,7 @@ from smartgw.control.api.operations import BoundOperation
 from smartgw.control.context import Context
 from smartgw.control.feature import Feature, PathParameter, Tag
 from smartgw.features.apps.going_back import CLOSED_RECORDS
-from smartgw.features.changes.api.apply import ApplyApi
+from smartgw.features.changes.api.apply import ApplyApi, EndRevivedSessions
 from smartgw.features.changes.api.deletions import Deletions
 from smartgw.features.changes.api.history import ChangesApi
 from smartgw.features.changes.api.settings import SettingsApi
@@ -42,6 +42,7 @@ class ChangesFeature(Feature):
         dns: DnsFeature,
         domains: DomainsFeature,
         rollouts: RolloutsFeature,
+        end_revived_sessions: EndRevivedSessions,
     ) -> None:
         super().__init__(context)
         self.history = StoredHistory(ChangeLog(), context.store, context.settings.state)
@@ -49,7 +50,9 @@ class ChangesFeature(Feature):
         feed.annotate.append(lambda change, records: annotated(change, records, context.state))
         feed.on_change.append(self.history.log.append)
         feed.on_local_change.append(self.history.save)
-        self._apply = ApplyApi(context, deletions, dns.zones_api, domains, rollouts.api)
+        self._apply = ApplyApi(
+            context, deletions, dns.zones_api, domains, rollouts.api, end_revived_sessions
+        )
         self._changes = ChangesApi(context, self.history, self._apply)
         rollouts.api.use_outcomes(self._changes)
 

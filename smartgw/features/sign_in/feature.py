@@ -15,7 +15,6 @@ from smartgw.control.api.access import AccessGuard
 from smartgw.control.api.authentication import TOKEN_SECONDS, LinkSession
 from smartgw.control.api.operations import BoundOperation
 from smartgw.control.context import Context
-from smartgw.control.extensions import Extensions
 from smartgw.control.feature import Feature, PathParameter, Tag
 from smartgw.features.apps.records import Policy, RulesHead
 from smartgw.features.credentials.feature import CredentialsFeature
@@ -97,9 +96,6 @@ class SignInFeature(Feature):
         self._pages: SignInPages | None = None
         self._sign_out_lock = asyncio.Lock()
 
-    def extend(self, extensions: Extensions) -> None:
-        extensions.end_revived_sessions = self._end_revived_sessions
-
     def routes(self) -> Iterable[BoundOperation]:
         return LinksApi(self.context).routes()
 
@@ -151,7 +147,11 @@ class SignInFeature(Feature):
             return [Finding(SIGN_IN_FAILING, {"error": error}, Subject("provider", "oidc"))]
         return ()
 
-    async def _end_revived_sessions(self, committed: Committed, until: float) -> bool:
+    async def end_revived_sessions(self, committed: Committed, until: float) -> bool:
+        """End the sessions, up to a Unix time, of passwords that a change has brought back.
+
+        Returns False if that could not be stored.
+        """
         revived = revived_sessions(committed.before, committed.change, int(until * 1000))
         for batch in batched(revived, _SIGN_OUTS_PER_CHANGE, strict=False):
             if not await self._sign_out(*batch):

@@ -118,6 +118,7 @@ class TenantWrites:
             zones=cast("Any", None),
             domains=cast("Any", SimpleNamespace(watcher=lambda: None)),
             rollouts=RolloutsApi(view, lambda: rollouts),
+            end_revived_sessions=cast("Any", None),
         )
         self._apply = api.apply_change
         self._roll_back = with_arguments(api.roll_back)

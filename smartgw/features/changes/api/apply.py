@@ -2,7 +2,7 @@
 
 import json
 import time
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -149,6 +149,10 @@ class _Outcome:
     rollout: dict[str, Any] | None
 
 
+type EndRevivedSessions = Callable[[Committed, float], Awaitable[bool]]
+"""See `SignInFeature.end_revived_sessions`."""
+
+
 class ApplyApi(Endpoints, tag="changes"):
     """Applies and rolls back multi-record changes."""
 
@@ -159,8 +163,10 @@ class ApplyApi(Endpoints, tag="changes"):
         zones: ZonesApi,
         domains: DomainsFeature,
         rollouts: RolloutsApi,
+        end_revived_sessions: EndRevivedSessions,
     ) -> None:
         self._gateway = gateway
+        self._end_revived_sessions = end_revived_sessions
         self._audit = gateway.audit
         self._deletions = deletions
         self._zones = zones
@@ -288,12 +294,11 @@ class ApplyApi(Endpoints, tag="changes"):
         """
         started = time.time()
         outcome = await self._roll_back(call, body)
-        end_sessions = None if body.dry_run else self._gateway.extensions.end_revived_sessions
-        has_revived = end_sessions and not await end_sessions(outcome.committed, started)
+        has_ended = body.dry_run or await self._end_revived_sessions(outcome.committed, started)
         reply = await self._respond(
             call, "change.rollback", outcome, ZoneResults(), dry_run=body.dry_run
         )
-        if has_revived:
+        if not has_ended:
             reply.body["advice"].append(_SESSIONS_NOT_ENDED)
         if body.dry_run and (author := call.intent.author) is not None:
             reply.body["effect"] = describe_effect(author.records, call.tenants)

@@ -41,7 +41,7 @@ def test_a_suspended_tenant_is_not_served_and_cannot_write(
         capsys.readouterr()
         assert smartgw("apps") == 0
         rows = [line.split() for line in capsys.readouterr().out.splitlines()]
-        assert ["shop", "acme", "down"] in [row[:3] for row in rows]
+        assert ["shop", "acme", "suspended"] in [row[:3] for row in rows]
         assert sum("(tenant_suspended)" in row for row in rows) == 2, "only the apps of acme"
         assert smartgw("apps show shop", acme_token) == 0
         assert 'Tenant "acme" is suspended' in capsys.readouterr().out
