@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Collection, Iterator
 from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import AsyncMock
 
 from smartgw.base.permissions import UNRESTRICTED, Permission, Permissions
 from smartgw.base.reserved_names import Reserved
@@ -118,7 +119,7 @@ class TenantWrites:
             zones=cast("Any", None),
             domains=cast("Any", SimpleNamespace(watcher=lambda: None)),
             rollouts=RolloutsApi(view, lambda: rollouts),
-            end_revived_sessions=cast("Any", None),
+            end_revived_sessions=AsyncMock(return_value=True),
         )
         self._apply = api.apply_change
         self._roll_back = with_arguments(api.roll_back)

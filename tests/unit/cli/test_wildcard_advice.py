@@ -15,6 +15,7 @@ def test_an_unrenewed_upload_named_after_a_wildcard_explains_the_options(capsys)
 
 def test_the_suggested_command_quotes_a_wildcard():
     record = {"type": "CNAME", "host": "*", "value": "x.example.com", "text": "", "required": True}
+    record["verified"] = False
     claim = {
         "domain": "*.example.org",
         "zone": "example.org",

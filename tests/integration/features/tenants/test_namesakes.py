@@ -4,7 +4,7 @@ import asyncio
 import time
 from dataclasses import replace
 from datetime import UTC, datetime
-from unittest.mock import AsyncMock, patch
+from unittest.mock import Mock, patch
 
 import pytest
 
@@ -242,7 +242,7 @@ async def test_a_restarted_gateway_is_up_and_knows_the_age_of_its_problems(
         assert downtime["end"] is not None
 
     # The problem takes a few checks to be listed again, which must not look like a recovery.
-    monkeypatch.setattr(findings.AppProblems, "findings", AsyncMock(return_value=[]))
+    monkeypatch.setattr(findings.AppProblems, "findings", Mock(return_value=[]))
     async with started(nats, tmp_path) as gateway:
         listed = await eventually(gateway, "GET problems", lambda body: "'down'" in str(body))
         assert (listed["summary"]["state"], listed["summary"]["healthy"]) == ("impaired", False)
