@@ -45,19 +45,12 @@ HEARTBEAT_TIMEOUT: Final = 2.5
 _CONFIRM_SECONDS: Final = 0.25
 """The last part of that silence, during which the event loop must not have been stalled."""
 WINDOW: Final = 32
-INITIAL_READ_WINDOW: Final = 256
-"""The maximum number of messages in flight, which is small because parsing them blocks requests.
-The larger window is for the first read of a new or restored bucket, during which no change is
-applied.
+FULL_READ_WINDOW: Final = 256
+"""The maximum number of messages in flight for new writes, and for a full read. Each refill costs a
+round trip and a turn of the event loop, which add up while other jobs take long turns.
 """
 BACKLOG_THRESHOLD: Final = 100
-"""Throttling is disabled when more writes than this are pending. Throttling allows fewer than 1,000
-writes per second, which would delay an app suspension for minutes behind a large import.
-"""
-BACKGROUND_READ_PAUSE: Final = 0.004
-"""The pause in seconds between pulls during a background full read. This limits the read to 4,000
-records per second, which does not affect traffic.
-"""
+"""With more writes pending, the queue does not pause, or a suspension would wait behind imports."""
 PULL_SECONDS: Final = 30.0
 PULL_RETRY_DELAY: Final = 0.02
 """Seconds between attempts to reach a consumer that was just created."""
@@ -112,7 +105,6 @@ class BucketConsumer:
     """A pull consumer on the bucket, which requests up to `window` messages at a time.
 
     Attributes:
-        pause: The minimum number of seconds between pull requests.
         seen: The last revision of the last complete change.
         delivered: The revision of the last delivered message.
         held: The writes of a batch whose end has not arrived yet.
@@ -123,7 +115,6 @@ class BucketConsumer:
     def __init__(self, nats: NatsClient, bucket: str, name: str, inbox: str, seen: int) -> None:
         self.name = name
         self.window = WINDOW
-        self.pause = 0.0
         self.seen = seen
         self.count = self.pending = self.delivered = 0
         self.held: list[KeyValueEntry] = []
@@ -184,10 +175,7 @@ class BucketConsumer:
         self.delivered = metadata.revision
         self.pending = metadata.pending
         self._requested -= 1
-        if not self.pause:
-            self.pull()
-        elif self._requested == self.window // 2:
-            asyncio.get_running_loop().call_later(self.pause, self.pull)
+        self.pull()
 
     def advance_to(self, revision: int) -> None:
         """Record that all writes up to this revision have been processed."""
@@ -282,7 +270,7 @@ class BucketFollower:
         self.counters: dict[str, int] = dict.fromkeys(
             ("sessions", "comparisons", "resyncs", "watch_gaps"), 0
         )
-        nats.subscribe_raw(f"{self._inbox}.*", self._on_message, 2 * INITIAL_READ_WINDOW)
+        nats.subscribe_raw(f"{self._inbox}.*", self._on_message, 2 * FULL_READ_WINDOW)
 
     @property
     def seen(self) -> int:
@@ -382,7 +370,6 @@ class BucketFollower:
     async def _session(self) -> None:
         self._interrupted = asyncio.get_running_loop().create_future()
         try:
-            previous = self.bucket
             self.bucket = bucket = await self._find()
             identity, revision = self._sink.position
             resume = identity == bucket.identity and revision <= bucket.revision
@@ -395,10 +382,9 @@ class BucketFollower:
                 self._tail = await self._open(revision)
                 await self._run_while_healthy(self.wait_for_revision(bucket.revision))
             else:
-                is_still_lost = self.needs_restore and bucket == previous
                 # With no records yet, there is no traffic to delay, so read at full speed.
                 self._nats.queue.hurry = self._initial_read = not self._sink.record_count
-                await self._read_all(replace=True, throttle=is_still_lost)
+                await self._read_all(replace=True)
             self._nats.queue.hurry = self._initial_read = False
             self.counters["sessions"] += 1
             _log.info("state: watching the bucket %s from revision %d", self._name, self.seen)
@@ -411,7 +397,7 @@ class BucketFollower:
                 await self._run_while_healthy(pause)
                 self._check_due.clear()
                 if not await self._run_while_healthy(self._is_copy_intact()):
-                    await self._read_all(replace=False, throttle=True)
+                    await self._read_all(replace=False)
                 delay = self._reconcile_delay()
         finally:
             self._nats.queue.hurry = self._initial_read = False
@@ -484,12 +470,11 @@ class BucketFollower:
         state = (await self.kv.describe(subjects_filter=presence)).get("state", {})
         return bool(state.get("num_subjects", 0) == len(state.get("subjects") or ()))
 
-    async def _read_all(self, *, replace: bool, throttle: bool = False) -> None:
+    async def _read_all(self, *, replace: bool) -> None:
         """Read the full bucket, then keep streaming writes from the same consumer.
 
         Args:
             replace: Whether the result replaces the sink's records, whatever their revisions.
-            throttle: Whether to read slowly, so that traffic is not affected.
         """
         check = await self._begin_check()
         bucket = await self.kv.info()
@@ -503,10 +488,8 @@ class BucketFollower:
             self._comparison.begin_full_read()
         try:
             reader = self._sync_consumer = await self._open(None)
-            reader.pause = BACKGROUND_READ_PAUSE if throttle else 0.0
-            reader.window = WINDOW if throttle else INITIAL_READ_WINDOW
+            reader.window = FULL_READ_WINDOW
             await self._run_while_healthy(self._drain(reader, bucket, full_sync))
-            reader.pause = 0.0
             reader.window = WINDOW
             reader.pull()
             before = self._tail
@@ -733,8 +716,7 @@ class BucketFollower:
                     "interrupted, run it again"
                 )
             reader.count_delivery(metadata)
-            if not reader.pause:
-                self._nats.queue.hurry = self._initial_read or reader.pending > BACKLOG_THRESHOLD
+            self._nats.queue.hurry = self._initial_read or reader.pending > BACKLOG_THRESHOLD
             position, last = jetstream.batch_position(delivery.headers)
             if reader.held and reader.held[-1].revision <= metadata.revision - position:
                 self._release(reader)  # the end of the held batch was overwritten
