@@ -47,7 +47,7 @@ from smartgw.control.api.responses import (
     handle_errors,
 )
 from smartgw.control.api.services import ApiHooks, ApiServices
-from smartgw.control.api.wait import WriteWaiter
+from smartgw.control.api.wait import ResponseWaiter
 from smartgw.proxy.limits.budgets import METERED_PATHS
 from smartgw_hosts.resolver import is_address
 
@@ -97,7 +97,7 @@ class Api:
         )
         self.relay = Relay(context)
         self._is_served = is_served or (lambda operation, internal: True)
-        self._waits = WriteWaiter(context, context.audit)
+        self._waits = ResponseWaiter(context, context.audit)
         self.routes: tuple[BoundOperation, ...] = ()
 
     def collect_routes(self) -> None:

@@ -1,4 +1,4 @@
-"""Gives each write an author, warnings, and its common parameters."""
+"""Makes responses wait until they are true for visitors, and gives each write an author."""
 
 import asyncio
 import contextlib
@@ -13,7 +13,7 @@ from pydantic import BaseModel
 from smartgw.control.api.audit import Audit
 from smartgw.control.api.idempotency import REPLAYED_HEADER, IdempotentWrites, key_of_request
 from smartgw.control.api.models import MAX_WAIT_SECONDS, WARNINGS_HEADER
-from smartgw.control.api.operations import ApiRequest, BoundOperation, Reply
+from smartgw.control.api.operations import Access, ApiRequest, BoundOperation, Reply
 from smartgw.control.api.responses import bad_parameter
 from smartgw.control.api.revocation import unapplied_effect
 from smartgw.control.api.services import ApiServices
@@ -36,8 +36,8 @@ REVOCATION_TIMEOUT: Final = 3
 """Seconds that a revocation without `wait` waits before it names the gateways that lack it."""
 
 
-class WriteWaiter:
-    """Wraps the operations that write the shared state."""
+class ResponseWaiter:
+    """Wraps the operations that read or write the shared state."""
 
     def __init__(self, gateway: ApiServices, audit: Audit) -> None:
         self._gateway = gateway
@@ -49,7 +49,7 @@ class WriteWaiter:
         """Wrap a write so that it records its author, and honors `wait` and `Idempotency-Key`."""
         operation, handler = bound
         if not operation.writes:
-            return bound
+            return self._wrap_read(bound)
 
         async def write(call: ApiRequest) -> Reply | web.StreamResponse:
             seconds, settings = _wait_seconds(call), self._gateway.settings
@@ -117,6 +117,19 @@ class WriteWaiter:
             return _add_warnings(reply, review)
 
         return operation, write
+
+    def _wrap_read(self, bound: BoundOperation) -> BoundOperation:
+        """Let the workers catch up, since a client that sees a host or an app may visit it next."""
+        operation, handler = bound
+        if operation.current_access is not Access.SERVICE:
+            return bound
+
+        async def read(call: ApiRequest) -> Reply | web.StreamResponse:
+            reply = await handler(call)
+            await self._gateway.data_plane.catch_up()
+            return reply
+
+        return operation, read
 
     def _name_lagging_gateways(self, author: Authorship, answers: AckResults) -> None:
         lagging = self._gateway.acks.lagging(answers, author.tenants)

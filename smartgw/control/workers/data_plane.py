@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, cast
@@ -16,7 +17,6 @@ from smartgw.proxy.limits.meter import Meter
 from smartgw.proxy.worker.change_queue import Update
 from smartgw.proxy.worker.data_plane import LocalDataPlane, ProcessConfig
 from smartgw.proxy.worker.drain import DrainStep
-from smartgw.proxy.worker.table_updater import POLL_SECONDS
 from smartgw.proxy.worker.topics import (
     APPLIED_BARRIER,
     APPS,
@@ -48,6 +48,8 @@ from smartgw_hosts.tasks import Tasks
 START_SECONDS = 60.0
 SCRAPE_SECONDS = 0.5
 CALL_SECONDS = 1.0
+CATCH_UP_SECONDS = 0.5
+"""A frozen worker or very large rules must not hold up those who only read."""
 STOP_SECONDS = 5.0
 
 
@@ -81,6 +83,8 @@ class DataPlane:
         self.lag = self._state.lag
         self._tasks = Tasks()
         self._is_completion_applied: Callable[[], bool] = lambda: True
+        self._is_barrier_last = True
+        self._catch_up_by = 0.0
         self._worker_meter = WorkerMeter(partial(self._call, self.slots[0], CHARGE_BUDGETS))
         self.handlers.subscribe(HOST_RESULT, partial(self.broadcast, HOST_RESULT))
 
@@ -194,10 +198,28 @@ class DataPlane:
     async def wait_applied(self) -> None:
         """Wait until everything published so far applies to new requests."""
         self.publish(APPLIED_BARRIER, None)
+        await self._wait_for_barrier()
+
+    async def catch_up(self) -> None:
+        """Like `wait_applied`, but wait only briefly, and not at all if nothing is new."""
+        if not self._is_barrier_last:
+            self.publish(APPLIED_BARRIER, None)
+        if (seconds := self._catch_up_by - time.monotonic()) > 0:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(seconds):
+                    await self._wait_for_barrier()
+
+    async def wait_for_hosts(self, replica_id: str) -> None:
+        """Wait until one worker knows the hosts as they are now."""
+        for slot in self.slots:
+            if slot.replica_id == replica_id and slot.feed is not None:
+                await slot.feed.wait_acknowledged(HOSTS, self._version(HOSTS))
+
+    async def _wait_for_barrier(self) -> None:
         version = self._version(APPLIED_BARRIER)
         for slot in [slot for slot in self.slots if slot.feed is not None]:
-            while slot.feed and slot.feed.acknowledged[APPLIED_BARRIER.name] < version:  # noqa: ASYNC110
-                await asyncio.sleep(POLL_SECONDS)
+            if slot.feed is not None:
+                await slot.feed.wait_acknowledged(APPLIED_BARRIER, version)
 
     def _retain(
         self,
@@ -207,6 +229,9 @@ class DataPlane:
         linked: Sequence[Collection[str]] = (),
     ) -> None:
         self._state.retained[topic] = Retained(value, self._version(topic) + 1)
+        self._is_barrier_last = topic is APPLIED_BARRIER
+        if self._is_barrier_last:
+            self._catch_up_by = time.monotonic() + CATCH_UP_SECONDS
         for feed in self._feeds():
             feed.changed(topic, keys, linked)
 

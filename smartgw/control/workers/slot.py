@@ -81,6 +81,8 @@ class Feed:
         self._due: dict[Topic[Any], dict[str, None]] = {}
         self._linked: list[Collection[str]] = []
         self._wake = asyncio.Event()
+        self._progress = asyncio.Event()
+        self._is_closed = False
         self._replayed = False
         self._resume_due = False
         for topic, (value, _) in retained.items():
@@ -96,6 +98,23 @@ class Feed:
         self._due.setdefault(topic, {}).update(dict.fromkeys(keys))
         self._linked += linked
         self._wake.set()
+
+    def acknowledge(self, topic_name: str, version: int) -> None:
+        """Record that the worker has applied a version of a topic."""
+        self.acknowledged[topic_name] = version
+        self._progress.set()
+
+    async def wait_acknowledged(self, topic: Topic[Any], version: int) -> None:
+        """Wait until the worker has applied a version of a topic, or has exited."""
+        while self.acknowledged[topic.name] < version and not self._is_closed:
+            self._progress.clear()
+            await self._progress.wait()
+
+    def close(self) -> None:
+        """End all calls and waits, because the worker has exited."""
+        self.channel.fail_calls()
+        self._is_closed = True
+        self._progress.set()
 
     def run_drain_step(self, step: DrainStep) -> None:
         """Send a drain step. A worker resumes only after it has received the full state."""
@@ -411,7 +430,7 @@ class WorkerSlot:
             case Signal.STARTED:
                 self.serving.set()
             case Ack(topic, version) if self.feed is not None:
-                self.feed.acknowledged[topic] = version
+                self.feed.acknowledge(topic, version)
             case Publication(name, value):
                 self._pool.handlers.dispatch(name, value)
             case CallRequest():
@@ -446,7 +465,7 @@ class WorkerSlot:
         """Forget a worker that has exited, and add its last report to the totals."""
         self.serving.clear()
         if self.feed is not None:
-            self.feed.channel.fail_calls()
+            self.feed.close()
         self._process = self.feed = None
         self._pool.handlers.notify(WORKER_EXITED, self.replica_id)
         self.replica_id = ""

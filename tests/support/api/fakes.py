@@ -290,6 +290,9 @@ class FakeGateway:
     async def wait_applied(self) -> None:
         pass
 
+    async def catch_up(self) -> None:
+        pass
+
     async def call_all(self, call: object, argument: object) -> list[object]:
         return []
 

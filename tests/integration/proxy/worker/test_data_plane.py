@@ -145,6 +145,34 @@ def pool_counts(rig: Rig) -> tuple[int, int]:
     return sum(map(len, pools._by_host.values())), len(pools._by_entry)
 
 
+async def test_a_reader_lets_the_worker_catch_up_once(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("smartgw.control.workers.data_plane.CATCH_UP_SECONDS", WAIT_TIMEOUT)
+    rig.traffic.apply([update("one", rig.address(0))], ())
+    await rig.traffic.catch_up()
+    assert rig.traffic.worker.routes.table.entry("one") is not None
+    with pytest.raises(StopIteration):  # it returns without suspending
+        rig.traffic.catch_up().send(None)
+
+
+async def test_a_reader_does_not_wait_for_a_stuck_worker(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("smartgw.control.workers.slot.Feed.acknowledge", lambda *_: None)
+    rig.traffic.apply([update("one", rig.address(0))], ())
+    async with asyncio.timeout(WAIT_TIMEOUT):
+        await rig.traffic.catch_up()
+    assert not rig.traffic.delivered(APPLIED_BARRIER)()
+
+
+async def test_a_tunnel_can_wait_until_its_worker_knows_all_hosts(rig: Rig) -> None:
+    await rig.apply([update("one", rig.address(0))])
+    rig.traffic.apply([], ["one"])
+    await rig.traffic.wait_for_hosts(rig.traffic.replica_ids[0])
+    assert rig.traffic.worker.routes.table.entry("one") is None
+
+
 async def test_a_host_that_moves_leaves_nothing_behind(rig: Rig) -> None:
     """After 100 address changes with requests in flight, only one pool remains."""
     for number in range(100):
