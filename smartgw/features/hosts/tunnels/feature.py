@@ -13,7 +13,7 @@ from smartgw.features.apps.queries import REASSIGNED
 from smartgw.features.hosts.data.extension import HANDOVER_BEGAN
 from smartgw.features.hosts.feature import HostsFeature
 from smartgw.features.hosts.notices import hosts_of
-from smartgw.features.hosts.records import TOKENS
+from smartgw.features.hosts.records import ENROLLMENTS, TOKENS
 from smartgw.features.hosts.tunnels.api import ClusterKeysApi
 from smartgw.features.hosts.tunnels.departures import CONNECTIONS_QUERY
 from smartgw.features.hosts.tunnels.replicas import own_replicas
@@ -73,9 +73,8 @@ class TunnelsFeature(Feature):
 
     def apply(self, state: ConfigState, changed: StateDiff) -> None:
         self.service.apply_state(state, changed)
-        active = state.listed(TOKENS)
-        if changed.of(REASSIGNED) or any(key not in active for key in changed.of(TOKENS)):
-            # A former owner's hosts must not get the next owner's requests until the next poll.
+        if any(map(changed.of, (REASSIGNED, TOKENS, ENROLLMENTS))):
+            # Neither a revoked host nor a former owner's may get requests until the next poll.
             self.service.check_grants()
         if placed := changed.of(PLACED):
             self.service.send_notices(hosts_of(placed, self._known.announcing(placed)))

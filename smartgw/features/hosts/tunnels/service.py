@@ -163,7 +163,7 @@ class HostTunnels:
 
     def check_grants(self) -> None:
         """Stop routing to revoked hosts without waiting for the next poll."""
-        if self.hosts.boots:
+        if self.hosts:
             self.hosts.tick(self._grants.grant_of, time.monotonic())
             self._publish()
 
@@ -192,6 +192,8 @@ class HostTunnels:
     # ---- notices about the placement of apps ----
 
     async def _admit_with_notice(self, request: HandshakeRequest) -> AdmittedTunnel | RefusedTunnel:
+        # Or the tunnel could get the requests of a revoked host with this ID, which had no policy.
+        await self._gateway.data_plane.wait_for_hosts(request.replica_id)
         answer = await self.admission.authorize(request)
         if isinstance(answer, RefusedTunnel):
             return answer

@@ -173,6 +173,7 @@ def test_an_enrolled_host_cannot_ignore_the_policy_of_a_new_invitation(
         wait_until(lambda: "smartgw hosts revoke again" in caplog.text or agent.urls)
         assert not agent.urls
     assert main(["hosts", "revoke", "again", f"--endpoint=127.0.0.1:{gateway.internal_port}"]) == 0
+    assert gateway.reason("again") == "not_enrolled"  # at once, although it has no tunnel
     server.requests.clear()
     with scripted_agent("again", gateway, token=new) as agent:
         agent.publish(container("a", "again-1", server))

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -56,7 +56,7 @@ def grant_of(host_id: str) -> Enrollment:
 async def connected_fleet(folder: Path) -> AsyncIterator[tuple[HostsFeature, StoredRecords]]:
     """Yield the hosts of a gateway to which all of `FLEET` is connected, and its state."""
     core = Core(settings_in(folder), Mock(Listeners, dns=()), app.create_features, TaskLauncher())
-    core.data_plane = Mock(replica_ids=[])
+    core.data_plane = Mock(replica_ids=[], wait_applied=AsyncMock())
     hosts = find_feature(core.features, HostsFeature)
     tunnels = find_feature(core.features, TunnelsFeature)
     await hosts.load()
@@ -81,18 +81,16 @@ async def test_a_revocation_touches_one_host(tmp_path: Path) -> None:
     async with connected_fleet(tmp_path) as (hosts, records):
         await hosts.siblings.tick()
         changed = hosts.known.follow()
-        lookup = Mock(side_effect=lambda name: hosts.state.pool.grant(name, 2.0, time.time()))
+        evaluated = hosts.dialed._evaluate = Mock(wraps=hosts.dialed._evaluate)
         served = hosts.known.with_served_apps = Mock(side_effect=lambda host: host)
 
-        hosts.dialed.tick(lookup, 2.0)
+        hosts.dialed.tick(grant_of, 2.0)
         await hosts.siblings.tick()
-        assert (lookup.call_count, served.call_count) == (0, 0)
+        assert (evaluated.call_count, served.call_count) == (0, 0)
 
-        records.write(FLEET.without_hosts(["h7"]))
-        hosts.dialed.tick(lookup, 2.0)
-        hosts.known.apply_tunneled(*hosts.dialed.changes())
+        records.write(FLEET.without_hosts(["h7"]))  # takes effect without a tick
         await hosts.siblings.tick()
-        assert (lookup.call_count, served.call_count) == (1, 1)
+        assert (evaluated.call_count, served.call_count) == (1, 1)
         taken = [host for _, host in hosts.known.take_changed(changed)]
         assert [host and (host.host_id, host.reason) for host in taken] == [("h7", "not_enrolled")]
         assert not changed
