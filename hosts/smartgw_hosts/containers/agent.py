@@ -167,6 +167,7 @@ class ContainerAgent(TunnelClient):
         self._apps: set[str] = set()
         self._apps_with_url: set[str] = set()
         self._checks = Tasks()
+        self._check_turns = asyncio.Lock()
         self._listed = asyncio.Event()
         self._source_ended = asyncio.Event()
         self._source_error: Exception | None = None
@@ -278,6 +279,7 @@ class ContainerAgent(TunnelClient):
             self._changed.set()
 
         backend.connections.on_change = on_change
+        backend.connections.turns = self._check_turns
         if previous is not None and replace(previous.container, tls=container.tls) == container:
             # Rotating a CA must not take all pods of a Service out of service at once.
             backend.connections.up = previous.connections.up

@@ -70,6 +70,7 @@ class ContainerPool(AppPool):
     Attributes:
         find_substitute: returns the pool that takes over a removed container's uploads, if any.
         has_idle_time: whether the app asks to sleep, and the agent is not what stops it.
+        turns: the queue for beginning a check, which all pools of an agent share.
     """
 
     def __init__(self, container: Container) -> None:
@@ -84,6 +85,7 @@ class ContainerPool(AppPool):
         self.fails_fast = True
         self.find_substitute: Callable[[], AppPool | None] | None = None
         self.has_idle_time = False
+        self.turns = asyncio.Lock()
         self._was_idle = False
         self._wanted_until = self._stop_expected_until = 0.0
         self._source = container.source
@@ -124,6 +126,7 @@ class ContainerPool(AppPool):
                 self._wake.clear()
                 await self._wake.wait()
                 interval = DOWN_PROBE_INTERVAL
+            await self._wait_for_turn()
             with contextlib.suppress(OSError):
                 await (self._probe_http2() if self.http2 else self._probe())
             self.first_result.set()
@@ -135,6 +138,16 @@ class ContainerPool(AppPool):
                 interval = min(SLEEPING_PROBE_BACKOFF * interval, SLEEPING_PROBE_INTERVAL)
             else:
                 interval = min(PROBE_BACKOFF * interval, MAX_PROBE_INTERVAL)
+
+    async def _wait_for_turn(self) -> None:
+        """Let only one check begin in each iteration of the event loop.
+
+        A thousand checks at once slow each other down until all of them time out, again and again.
+        A turn ends when its check begins, so a silent container delays no other.
+        """
+        if not self._is_wanted():
+            async with self.turns:
+                await asyncio.sleep(0)
 
     def expect_start(self) -> None:
         """Notice a start in the next seconds at once, because requests are waiting."""

@@ -261,6 +261,7 @@ class AppPool:
         streak = 0
         passed_before = False
         while True:
+            await self._wait_for_turn()
             due = time.monotonic() + self._check_interval()
             sent, answered = self.last_sent, self.last_answered
             try:
@@ -300,6 +301,9 @@ class AppPool:
                 await wait_at_most(self._wake, max(0.0, due - time.monotonic()))
             if self._is_restarting():
                 await asyncio.sleep(self._probe_factor * DOWN_PROBE_INTERVAL)
+
+    async def _wait_for_turn(self) -> None:
+        """Return when the next check may begin, which for a host's only app is at once."""
 
     def _check_interval(self) -> float:
         return CHECK_INTERVAL

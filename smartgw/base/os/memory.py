@@ -74,6 +74,14 @@ def tune_for_traffic() -> None:
     gc.enable()
 
 
+def collect_old_garbage_early() -> None:
+    """Keep the peak low in a small process whose garbage has often survived a collection.
+
+    A connection attempt that times out leaves cycles, which would pile up to 400,000 objects.
+    """
+    gc.set_threshold(_GC_THRESHOLD, 0, 0)
+
+
 @contextlib.contextmanager
 def loading() -> Iterator[None]:
     """Suspend garbage collection while loading data that stays, and then exclude that data."""

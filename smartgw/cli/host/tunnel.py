@@ -23,7 +23,7 @@ from smartgw_hosts.tasks import Tasks, first_of
 from smartgw_hosts.text import trusting
 from smartgw_hosts.tunnel.handshake import HandshakeReason
 from smartgw_hosts.write_guard import WriteGuard
-lazy from smartgw.base.os.memory import tune_for_traffic
+lazy from smartgw.base.os.memory import collect_old_garbage_early, tune_for_traffic
 lazy from smartgw_hosts.tunnel.agent import Superseded, TunnelAgent, TunnelClient, TunnelOptions
 lazy from smartgw_hosts.tunnel.dial import TunnelRefused
 
@@ -118,6 +118,8 @@ def serve(host: Host, agent: TunnelClient, name: str) -> None:
     """Run the agent until it is stopped or superseded. `name` describes it in the log."""
     if system.IS_LINUX:
         tune_for_traffic()
+        if host.options.source:
+            collect_old_garbage_early()  # an agent may be probing thousands of stopped apps
     with asyncio.Runner(loop_factory=_new_event_loop) as runner:
         runner.run(_serve(host, agent, name))
 
