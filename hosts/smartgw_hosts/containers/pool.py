@@ -31,6 +31,8 @@ SLEEPING_PROBE_BACKOFF: Final = 2.0
 """For an app that sleeps. A waiting request makes its probes frequent again."""
 _WANTED_SECONDS: Final = 3.0
 _STOP_SECONDS: Final = 60.0
+_LISTENERS_MAX_AGE: Final = 1.0
+"""Reading the kernel's list of sockets for each of a thousand apps would block for seconds."""
 DOWN_GRACE_SECONDS: Final = 30.0
 """How long a container may be down, for example while it starts, before that is a problem."""
 
@@ -80,6 +82,7 @@ class ContainerPool(AppPool):
             host_header=container.host_header,
             check=container.health_path,
         )
+        provider.loopbacks.max_age = _LISTENERS_MAX_AGE
         super().__init__(host, port, http2=container.http2, provider=provider)
         self.up = False
         self.fails_fast = True

@@ -40,20 +40,41 @@ class Listener(NamedTuple):
     uid: int
 
 
-def read_listeners(port: int) -> dict[str, Listener]:
-    """Return the socket that serves a port at each loopback address. Only Linux tells."""
-    found: dict[str, Listener] = {}
-    for table in _SOCKET_TABLES:
-        with suppress(OSError, ValueError), open(table, encoding="ascii") as lines:
-            lines.readline()
-            for line in lines:
-                _, local, _, state, _, _, _, uid, *_ = line.split()
-                if state != _LISTENING:
-                    break  # the table begins with all listening sockets
-                digits, _, local_port = local.partition(":")
-                if int(local_port, 16) == port:
-                    ip = _decode_address(digits)
-                    found[ip] = Listener(ip, int(uid))
+class _SocketTables:
+    """The machine's listening sockets as they were last read: addresses and users, by port."""
+
+    def __init__(self) -> None:
+        self._sockets: dict[int, list[tuple[str, int]]] = {}
+        self._read_at = -math.inf
+
+    def on_port(self, port: int, max_age: float) -> list[Listener]:
+        if time.monotonic() - self._read_at >= max_age:
+            self._read()
+        return [Listener(_decode_address(ip), uid) for ip, uid in self._sockets.get(port, ())]
+
+    def _read(self) -> None:
+        sockets: dict[int, list[tuple[str, int]]] = {}
+        for table in _SOCKET_TABLES:
+            with suppress(OSError, ValueError), open(table, encoding="ascii") as lines:
+                lines.readline()
+                for line in lines:
+                    _, local, _, state, _, _, _, uid, *_ = line.split()
+                    if state != _LISTENING:
+                        break  # the table begins with all listening sockets
+                    digits, _, port = local.partition(":")
+                    sockets.setdefault(int(port, 16), []).append((digits, int(uid)))
+        self._sockets, self._read_at = sockets, time.monotonic()
+
+
+_tables: Final = _SocketTables()
+
+
+def read_listeners(port: int, max_age: float = 0.0) -> dict[str, Listener]:
+    """Return the socket that serves a port at each loopback address. Only Linux tells.
+
+    The answer may be up to `max_age` seconds old.
+    """
+    found = {listener.ip: listener for listener in _tables.on_port(port, max_age)}
     return {
         loopback: listener
         for loopback, choices in _BOUND_TO.items()
@@ -68,9 +89,14 @@ def _decode_address(digits: str) -> str:
 
 
 class LoopbackAddresses:
-    """The address of the app on each port."""
+    """The address of the app on each port.
+
+    Attributes:
+        max_age: for how many seconds a read of the kernel's tables for another app is good enough.
+    """
 
     def __init__(self) -> None:
+        self.max_age = 0.0
         self._addresses: dict[int, str] = {}
         self._owners: dict[int, int] = {}
         """The app's user, unless another program was last seen on the other address."""
@@ -113,7 +139,9 @@ class LoopbackAddresses:
         before = self._text()
         self._unsettled.discard(port)
         self._addresses[port] = ip
-        listeners = read_listeners(port)
+        listeners = read_listeners(port, self.max_age)
+        if self.max_age and ip not in listeners:  # the app has only just started
+            listeners = read_listeners(port)
         if (app := listeners.get(ip)) is not None:
             is_alone = listeners.get(_OTHER_ADDRESS[ip], app) == app
             if is_alone:
@@ -130,7 +158,7 @@ class LoopbackAddresses:
         if ip is None or owner in (None, _ANY_USER) or not is_due:
             return False
         self._read_while_down = now
-        listeners, other = read_listeners(port), _OTHER_ADDRESS[ip]
+        listeners, other = read_listeners(port, self.max_age), _OTHER_ADDRESS[ip]
         # A socket on :: is listed for both addresses, although it may refuse IPv4.
         new = listeners.get(other)
         if new is None or new.uid != owner or listeners.get(ip, new) != new:

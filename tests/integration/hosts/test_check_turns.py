@@ -1,9 +1,11 @@
-"""An agent with many new containers checks only a few of them at a time."""
+"""An agent with many new containers spreads their checks, and shares work between them."""
 
 import asyncio
+import os
 import socket
 from collections.abc import Callable, Sequence
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -11,6 +13,7 @@ from smartgw_hosts.containers.agent import ContainerAgent
 from smartgw_hosts.containers.model import Container, Inventory, LabelProblem
 from smartgw_hosts.containers.pool import ContainerPool
 from smartgw_hosts.protocol.identity import Identity
+from smartgw_hosts.sidecar import loopback
 
 _COUNT = 100
 
@@ -61,3 +64,25 @@ async def test_checks_begin_one_by_one_and_none_waits_for_another_to_end(
             starting.cancel()
             await asyncio.wait([starting])
     assert len(set(begun)) == _COUNT
+
+
+def test_apps_share_a_read_of_the_socket_tables_unless_it_lacks_them(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    tables = loopback._SocketTables()
+    read = Mock(wraps=tables._read)
+    monkeypatch.setattr(tables, "_read", read)
+    monkeypatch.setattr(loopback, "_tables", tables)
+
+    def reads_after_connecting_to(server: socket.socket) -> int:
+        addresses, port = loopback.LoopbackAddresses(), server.getsockname()[1]
+        addresses.max_age = 3_600
+        addresses.connected(port, "127.0.0.1")
+        assert addresses._owners == {port: os.getuid()}
+        return read.call_count
+
+    anywhere = "127.0.0.1", 0
+    with socket.create_server(anywhere) as first, socket.create_server(anywhere) as second:
+        assert reads_after_connecting_to(first) == reads_after_connecting_to(second) == 1
+        with socket.create_server(anywhere) as later:
+            assert reads_after_connecting_to(later) == 2
