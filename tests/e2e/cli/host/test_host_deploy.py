@@ -158,6 +158,7 @@ def manager(monkeypatch: pytest.MonkeyPatch, calls: Path) -> Iterator[Manager]:
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as notifications:
         manager = Manager(notifications)
         monkeypatch.setattr(systemd, "run", manager.run)
+        monkeypatch.setattr("smartgw.cli.host.install._CONNECT_SECONDS", WAIT_TIMEOUT)
         yield manager
         manager.stop()
 
