@@ -2,6 +2,11 @@
 
 A marker has no effect while its app exists. It can therefore be written before the deletion, and
 creating the app again need not remove it, so neither step leaves a gap for a host.
+
+An expired app needs one too, even if no grant covers it now. Its file or container outlives it, so
+the next invitation with a wildcard would bring it back. The marker also lets a tenant roll the
+deletion back, passes the ownership epoch on to a new app with the ID, and makes creating that app
+without the former policy need `force`.
 """
 
 from collections import defaultdict
