@@ -13,7 +13,7 @@ from pydantic import BaseModel
 from smartgw.control.api.audit import Audit
 from smartgw.control.api.idempotency import REPLAYED_HEADER, IdempotentWrites, key_of_request
 from smartgw.control.api.models import MAX_WAIT_SECONDS, WARNINGS_HEADER
-from smartgw.control.api.operations import Access, ApiRequest, BoundOperation, Reply
+from smartgw.control.api.operations import ApiRequest, BoundOperation, Reply
 from smartgw.control.api.responses import bad_parameter
 from smartgw.control.api.revocation import unapplied_effect
 from smartgw.control.api.services import ApiServices
@@ -121,7 +121,8 @@ class ResponseWaiter:
     def _wrap_read(self, bound: BoundOperation) -> BoundOperation:
         """Let the workers catch up, since a client that sees a host or an app may visit it next."""
         operation, handler = bound
-        if operation.current_access is not Access.SERVICE:
+        is_probe = not operation.path.startswith("/api/")
+        if is_probe or operation.metered:  # neither health checks nor DNS queries may be delayed
             return bound
 
         async def read(call: ApiRequest) -> Reply | web.StreamResponse:
