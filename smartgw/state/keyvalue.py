@@ -16,6 +16,7 @@ from smartgw.state import jetstream
 from smartgw.state.buckets import BucketKind
 from smartgw.state.config_state import KeyValueEntry
 from smartgw.state.jetstream import Bucket, JetStreamError
+from smartgw.state.problems import SHORT_OF_CPU
 from smartgw_hosts.nats_client.client import NatsClient, NatsUnavailable
 from smartgw_hosts.nats_client.queue import Delivery
 
@@ -111,9 +112,7 @@ async def _await_response(response: asyncio.Future[Delivery], timeout: float) ->
         if not response.cancel():
             response.exception()  # a canceled caller has no use for it
     if (elapsed := clock() - started) > 2 * timeout:
-        raise ResponseOverdue(
-            f"this gateway is short of CPU time, and has read no response in {elapsed:.0f} s"
-        )
+        raise ResponseOverdue(f"{SHORT_OF_CPU}, and has read no response in {elapsed:.0f} s")
     raise ResponseLost(f"no response within {timeout:g} s")
 
 

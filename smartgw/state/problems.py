@@ -6,6 +6,9 @@ _IF_CORRUPT = (
     "If NATS reports corrupt files, stop that machine, move data/nats away, and start it again."
 )
 
+NOT_READ_YET = "the bucket has not been read yet"
+SHORT_OF_CPU = "this gateway is short of CPU time"
+
 NATS_DOWN = ProblemType(
     id="nats_down",
     severity=Severity.CRITICAL,
@@ -82,3 +85,19 @@ CHANGE_NOT_APPLIED = ProblemType(
     effect="{effect}",
     next="{next}",
 )
+
+
+def step_to_unblock(reason: str) -> str:
+    """Return the next step for `changes_blocked`, given the error of a read or a write."""
+    if SHORT_OF_CPU in reason:
+        return (
+            "Stop what else keeps this gateway's machine busy, or give it more CPU. "
+            "To see what uses the CPU: top"
+        )
+    if reason == NOT_READ_YET:
+        return "Wait until the gateway has read it. If this lasts, read the NATS servers' logs."
+    return (
+        "Check that most NATS servers are up and have free disk space, and read their logs. If one "
+        "has reached its max_file_store, raise that. Restart a server that has space but still "
+        "rejects writes."
+    )

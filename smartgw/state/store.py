@@ -47,6 +47,7 @@ from smartgw.state.problems import (
     CHANGES_BLOCKED,
     HOSTNAME_CONFLICT,
     NATS_DEGRADED,
+    step_to_unblock,
 )
 from smartgw.state.pruning import prune_deletions
 from smartgw.state.quorum import TOO_FEW_SERVERS, LostQuorum
@@ -263,9 +264,7 @@ class JetStreamStore:
                 "why": reason,
                 "effect": f"Apps are served from the last known state{age_note}, and changes are "
                 "rejected.",
-                "next": "Check that most NATS servers are up and have free disk space, and read "
-                "their logs. If one has reached its max_file_store, raise that. Restart a server "
-                "that has space but still rejects writes.",
+                "next": step_to_unblock(reason),
             }
             yield Finding(CHANGES_BLOCKED, details)
         elif self._is_dropping_batches():

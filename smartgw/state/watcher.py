@@ -30,7 +30,7 @@ from smartgw.state.keyvalue import (
     ResponseOverdue,
 )
 from smartgw.state.loss_check import LossCheck, Outcome
-from smartgw.state.problems import BUCKET_LOST
+from smartgw.state.problems import BUCKET_LOST, NOT_READ_YET
 from smartgw.telemetry.problem import Finding, Subject, SubjectKind
 from smartgw_hosts.backoff import backoff_delay
 from smartgw_hosts.nats_client.client import NatsClient, NatsUnavailable
@@ -264,7 +264,7 @@ class BucketFollower:
         self._initial_read = False
         self._check_due = asyncio.Event()
         self._log = RateLimitedLogger(30.0, _log)
-        self.fault = "the bucket has not been read yet"
+        self.fault = NOT_READ_YET
         self.lost_at: float | None = None
         self.bucket: Bucket | None = None
         self.counters: dict[str, int] = dict.fromkeys(

@@ -7,6 +7,7 @@ from unittest.mock import Mock
 import pytest
 
 from smartgw.state.keyvalue import NatsRequester, ResponseOverdue
+from smartgw.state.problems import step_to_unblock
 
 TIMEOUT = 0.02
 
@@ -29,6 +30,9 @@ async def test_a_response_that_waited_for_the_event_loop_is_not_lost() -> None:
 
 async def test_a_timeout_under_load_names_the_gateway() -> None:
     load = asyncio.create_task(stall(1_000))
-    with pytest.raises(ResponseOverdue, match="this gateway is short of CPU time"):
+    with pytest.raises(ResponseOverdue, match="this gateway is short of CPU time") as raised:
         await NatsRequester(Mock(), "inbox").request("subject", timeout=TIMEOUT)
     load.cancel()
+    step = step_to_unblock(f"NATS does not accept writes ({raised.value})")
+    assert ("CPU" in step, "NATS" in step) == (True, False)
+    assert "disk space" in step_to_unblock("no response within 2 s")
