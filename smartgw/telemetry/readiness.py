@@ -21,6 +21,10 @@ class Phase(StrEnum):
     DRAINED = "drained"
 
 
+ACCEPTING = (Phase.SERVING, Phase.UNREADY)
+"""The phases in which a gateway accepts new connections."""
+
+
 @dataclass(frozen=True, slots=True)
 class Readiness:
     """The gateway is ready if nothing is `missing`. `missing` and `degraded` are human-readable.

@@ -21,6 +21,7 @@ from smartgw.control.health.heartbeat import MAX_PROBED, GatewayReport
 from smartgw.features.certificates.probes.schedule import MIN_INTERVAL_SECONDS, ProbeSchedule
 from smartgw.features.certificates.probes.service import Probes
 from smartgw.features.certificates.probes.verdict import Routing
+from smartgw.telemetry.readiness import ACCEPTING
 from smartgw_hosts.tasks import Tasks, wait_at_most
 
 _FILE: Final = "probes.json"
@@ -52,6 +53,7 @@ class ProbeMonitor:
         self._saved = dict(self._file.load())
         self.results: dict[str, Routing] = {}
         self.on_result: list[Callable[[str], None]] = []
+        self._context = context
         self._heartbeat = context.heartbeat
         self._plane = context.data_plane
         self._probes = probes
@@ -119,6 +121,8 @@ class ProbeMonitor:
                 hostname, time.monotonic(), failed=bool(routing.failure)
             )
             self._wake.set()
+            if routing.failure and self._context.drain.phase not in ACCEPTING:
+                return  # this gateway has closed its own ports, which is no fault of the name
             worked = previous is not None and not previous.failure
             if hostname in self._schedule and not (confirm and worked and failures == 1):
                 self._store(hostname, routing.following(previous, time.time()))

@@ -48,7 +48,7 @@ from smartgw.features.status.outages.store import (
 from smartgw.features.tenants.former import Deletions
 from smartgw.state.config_state import ConfigState, StateDiff
 from smartgw.telemetry.app_outcomes import Outcomes
-from smartgw.telemetry.readiness import Phase
+from smartgw.telemetry.readiness import ACCEPTING
 from smartgw.telemetry.traffic_counts import TrafficCounts
 from smartgw_hosts.tasks import Tasks
 
@@ -69,7 +69,6 @@ _REOPEN_SECONDS: Final = 5.0
 _READ_SECONDS: Final = 1.2
 _CLOSE_SECONDS: Final = 2.0
 _STORE_ERRORS: Final = (sqlite3.Error, OSError, ValueError, TypeError, LookupError)
-_ACCEPTING: Final = (Phase.SERVING, Phase.UNREADY)
 
 _log = logging.getLogger(__name__)
 
@@ -220,7 +219,7 @@ class OutageRecording:
     def _is_watching(self) -> bool:
         """Whether an app's faults are its own. Hosts leave a gateway that stops or is drained."""
         drain = self._context.drain
-        return not drain.final and drain.phase in _ACCEPTING
+        return not drain.final and drain.phase in ACCEPTING
 
     def _observe(
         self, periods: StatusPeriods, subject: Subject, before: Status | None, after: Status | None
@@ -403,7 +402,7 @@ class OutageRecording:
         if self._startup is not None and not (self._has_served or context.readiness.ready):
             return self._startup
         self._startup = None
-        if context.drain.phase not in _ACCEPTING:
+        if context.drain.phase not in ACCEPTING:
             return downtime(self._name, "gateway_stopped", now)
         workers = context.data_plane.slots
         full = [item.seconds for item in context.data_plane.full_processes().values()]

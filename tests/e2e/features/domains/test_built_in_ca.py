@@ -1,10 +1,13 @@
 """Custom domains in an installation like the demo: the built-in CA, and only local names."""
 
+import socket
 from collections.abc import Iterator
 from typing import Any
 
 import pytest
 
+from tests.support.browsers.browser import Chromium
+from tests.support.browsers.dashboard import open_dashboard
 from tests.support.domains.site import Site, run_site
 from tests.support.gateways.gateway import wait_until
 
@@ -53,6 +56,43 @@ def test_an_address_that_refuses_connections_is_not_live(site: Site) -> None:
         description=lambda: status(site, domain),
     )
     assert not status(site, domain)["live"]
+
+
+@pytest.mark.slow
+async def test_the_dashboard_tells_a_live_wildcard_from_a_dead_address(
+    site: Site, chromium: Chromium
+) -> None:
+    expected = {
+        "*.stores.example.com": ("127.0.0.1", "Visitors can reach this name.", ".notice.tone-ok"),
+        "gone.example.com": ("127.0.0.9", "No gateway answers", "main .notice"),
+    }
+    async with open_dashboard(chromium, site.platform.gateway) as dashboard:
+        for domain, (address, text, where) in expected.items():
+            verify(site, domain, address)
+            await dashboard.go(f"apps/shop/domains/{domain}")
+            await dashboard.wait_text(text, where)
+        assert "Visitors can reach" not in await dashboard.text("main")
+
+
+@pytest.mark.slow
+def test_a_gateway_that_closes_its_ports_does_not_blame_a_domain(site: Site) -> None:
+    platform, domain = site.platform, "fine.example.com"
+    verify(site, domain, "127.0.0.1")
+    wait_until(lambda: status(site, domain)["state"] == "live")
+
+    def is_listening() -> bool:
+        with socket.socket() as client:
+            return client.connect_ex(("127.0.0.1", site.https_port)) == 0
+
+    platform.call_ok("POST", "drain", {})
+    try:
+        wait_until(lambda: not is_listening(), 60)
+        # Checks are rate limited.
+        wait_until(lambda: platform.call("POST", f"apps/shop/domains/{domain}/check").status < 300)
+        assert status(site, domain)["state"] == "live"
+    finally:
+        platform.call_ok("POST", "drain", {"undo": True})
+        wait_until(is_listening)
 
 
 def test_a_check_is_no_change_after_a_restart(site: Site) -> None:
