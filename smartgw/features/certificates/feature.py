@@ -25,6 +25,7 @@ from smartgw.features.certificates.coverage import Coverage
 from smartgw.features.certificates.data.extension import ORDERS, RECORDS_FILE, SOURCE_PLAN
 from smartgw.features.certificates.data.source_plan import SourcePlan
 from smartgw.features.certificates.data.validity import CERTIFICATE_NEEDED
+from smartgw.features.certificates.listing import is_stored_as
 from smartgw.features.certificates.problems import CERTIFICATE_SYNC_FAILING
 from smartgw.features.certificates.remote.api import RemoteCertificatesApi
 from smartgw.features.certificates.served import ServedCertificates, is_supplied, trust_in
@@ -38,6 +39,7 @@ from smartgw.state.config_state import ConfigState, StateDiff
 from smartgw.state.nats_connection import bucket_findings
 from smartgw.telemetry.metrics import Family
 from smartgw.telemetry.problem import Finding
+from smartgw_certs.selection import Certificate
 from smartgw_hosts.keyfile import KeyFileError
 lazy from smartgw.features.certificates.remote.receiver import CertificateReceiver
 lazy from smartgw.features.certificates.service import CertificateService
@@ -139,9 +141,18 @@ class CertificatesFeature(Feature):
         )
         if not actual.is_valid(time.time()):
             return stored if stored.key_error else actual
+        if not stored.error and self._has_own_order(hostname, chosen):
+            self._summaries.note_valid(hostname, chosen.not_after)
         # An order replaces an expiring file, but is not served in place of a supplied certificate.
         is_pinned = is_supplied(chosen) and chosen.uploaded
         return replace(actual, managed=False, error="") if is_pinned else actual
+
+    def _has_own_order(self, hostname: str, chosen: Certificate) -> bool:
+        """Return whether an app's hostname gets its own certificate, whose last order succeeded."""
+        service = self.service
+        if service is None or chosen.uploaded or not is_stored_as(chosen, hostname):
+            return False
+        return bool(service.view.app_of(hostname)) and service.scheduler.overview.is_valid(hostname)
 
     def _notify(self, pattern: str) -> None:
         for listener in self.on_change:

@@ -25,10 +25,21 @@ class OrderSummaries:
         self._served = served
         self._known: dict[str, tuple[Summary, float]] = {}
         """Each name's summary, and the Unix time until which it holds."""
+        self._valid_until: dict[str, float] = {}
+        """The expiries that `note_valid` got."""
+
+    def note_valid(self, name: str, not_after: float) -> None:
+        """Note that a name is served the certificate that was ordered for it, and all is well.
+
+        The status of each hostname finds that out anyway, so even the first list describes few.
+        """
+        self._valid_until[name] = not_after
 
     def get(self, view: CertificateStatus, name: str) -> Summary:
         """Return the summary of `describe_order`."""
         now = time.time()
+        if now < (not_after := self._valid_until.get(name, 0)):
+            return Summary("valid", not_after)
         if (known := self._known.get(name)) is not None and now < known[1]:
             return known[0]
         order = describe_order(self._served, view, name)
@@ -43,6 +54,8 @@ class OrderSummaries:
 
     def forget(self, pattern: str) -> None:
         """Note that the certificate of a hostname, a wildcard or "*" may have changed."""
-        if pattern.startswith("*"):
-            self._known.clear()
-        self._known.pop(pattern, None)
+        suffix = pattern.removeprefix("*")
+        for table in (self._known, self._valid_until):
+            covered = [] if suffix == pattern else [name for name in table if name.endswith(suffix)]
+            for name in (pattern, *covered):
+                table.pop(name, None)

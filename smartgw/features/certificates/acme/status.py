@@ -68,6 +68,10 @@ class CertificateOverview:
             self._states[name] = state
             self._counts[state] += 1
 
+    def is_valid(self, name: str) -> bool:
+        """Return whether a needed certificate is valid, and no order is running or has failed."""
+        return self._states.get(name) is CertificateState.VALID
+
     def seconds_left(self, now: float) -> float | None:
         """Return the seconds until the earliest expiry, or None if no certificate is valid."""
         if self._earliest is None or self._earliest <= now:

@@ -12,6 +12,7 @@ import pytest
 from cryptography import x509
 
 from smartgw.cli.main import main
+from smartgw.features.certificates import summaries
 from smartgw.features.certificates.acme.orders import OrderRunner
 from smartgw.features.domains.prober import CheckResult, ProofProber
 from smartgw.features.domains.proofs import PROVEN, DomainProof
@@ -251,3 +252,19 @@ async def test_an_unexpected_error_fails_the_order_visibly(
     body = issued.body(ISSUER) | {"renew": False, "hostnames": ["*.bug.example.org"]}
     await site.gateway.ok("PUT certificates/wildcard_bug_example_org", body)
     await site.expect(source="uploaded", state="valid", failures=0, reason=None)
+
+
+async def test_sorting_and_filtering_describe_no_certificate_that_is_well(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    other = Site(site.gateway)
+    await site.gateway.ok(f"PUT apps/{other.app}", {"hostnames": [other.name]})
+    async with asyncio.timeout(20):
+        while (await site.gateway.call(f"GET {other.path}")).body.get("state") != "valid":  # noqa: ASYNC110
+            await asyncio.sleep(0.05)
+    assert other.reason() is None
+    describe = Mock(wraps=summaries.describe_order)
+    monkeypatch.setattr(summaries, "describe_order", describe)
+    listed = await site.gateway.ok("GET certificates?state=valid&sort=not_after")
+    assert other.name in [row["name"] for row in listed["certificates"]]
+    assert other.name not in [call.args[2] for call in describe.call_args_list]
