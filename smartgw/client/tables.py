@@ -10,6 +10,7 @@ if TYPE_CHECKING:
     from smartgw.client.api_types import (
         HostDetail,
         ListedHost,
+        ListedOutage,
         ListedProblem,
         ProblemReference,
         StatusView,
@@ -151,6 +152,6 @@ def status_cell(status: StatusView) -> str:
     return f"{word} ({status['reason']})" if status["reason"] else word
 
 
-def state_word(status: StatusView) -> str:
+def state_word(status: StatusView | ListedOutage) -> str:
     """Return a state, or a word such as "paused" if somebody has chosen it."""
     return status["label"].lower() if status.get("chosen") else status["state"]

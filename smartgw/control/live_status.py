@@ -66,12 +66,15 @@ _CHOSEN: Final[Mapping[str | None, str]] = {
 }
 """The label of each reason or state that somebody has chosen."""
 
+MAINTENANCE_MESSAGE: Final = "The app shows a maintenance page."
+"""Stored outages are recognized by this text, because an explicit 503 has the same reason."""
+
 ActionName = Literal["add_host", "resume_app", "resume_tenant"]
 
 
-def status_words(state: str, reason: str | None) -> dict[str, Any]:
+def status_words(state: str, reason: str | None, *, is_maintenance: bool = False) -> dict[str, Any]:
     """Return the fields `label` and `chosen` of a `StatusView`."""
-    chosen = _CHOSEN.get(reason or state)
+    chosen = "In maintenance" if is_maintenance else _CHOSEN.get(reason or state)
     return {"label": chosen or state.replace("_", "-").capitalize(), "chosen": bool(chosen)}
 
 
@@ -186,9 +189,8 @@ class Status:
 
     def words(self) -> dict[str, Any]:
         """Return `label` and `chosen`. Nobody chose that an app fails for want of another."""
-        if self.is_maintenance:
-            return {"label": "In maintenance", "chosen": True}
-        return status_words(self.state.value, None if self.is_indirect else self.reason)
+        reason = None if self.is_indirect else self.reason
+        return status_words(self.state.value, reason, is_maintenance=self.is_maintenance)
 
     def step_for(self, reader: Reader) -> str | None:
         """Return the next step that a reader can take."""

@@ -13,7 +13,15 @@ from typing import Final
 
 from smartgw.base.errors import ERROR_SPECS, Reason
 from smartgw.control.health.heartbeat import UpstreamGroup
-from smartgw.control.live_status import HOST_FAULTS, HOST_REASONS, Action, LiveState, Status, Wake
+from smartgw.control.live_status import (
+    HOST_FAULTS,
+    HOST_REASONS,
+    MAINTENANCE_MESSAGE,
+    Action,
+    LiveState,
+    Status,
+    Wake,
+)
 from smartgw.features.apps.expansion import MissingPolicy
 from smartgw.features.apps.placement import move_command
 from smartgw.features.apps.queries import (
@@ -451,8 +459,7 @@ def _destination(app: App, destination: RouteOrModel, facts: Facts) -> Status:
     ) or fault("upstream_missing", app.app_id)
     if destination.is_maintenance:
         step = f"To end it, remove the respond plugin from the rules. {best.next_step}"
-        message = "The app shows a maintenance page."
-        best = replace(best, message=message, next_step=step, is_maintenance=True)
+        best = replace(best, message=MAINTENANCE_MESSAGE, next_step=step, is_maintenance=True)
     # The default route stands for the whole app.
     if best.reason and destination.label and not destination.is_default:
         return replace(best, message=f"{best.message} This affects {destination.label}.")

@@ -433,7 +433,7 @@ class AppStatuses:
             self.on_change(app_id)
         # Whether a state is chosen can change without a transition.
         self.chosen.record("app", app_id, before, after)
-        if (before and (before.state, before.reason)) != (after and (after.state, after.reason)):
+        if _summary(before) != _summary(after):
             self._publish(
                 Transition(kind="app", name=app_id, app_id=app_id, before=before, after=after)
             )
@@ -517,6 +517,11 @@ def _for_hostnames(app_id: str, status: Status) -> Status:
 def _is_impaired(app: App, status: Status) -> bool:
     is_meant_to_serve = app.state is AppState.ACTIVE and not status.is_maintenance
     return is_meant_to_serve and status.state in _WORST_FIRST
+
+
+def _summary(status: Status | None) -> tuple[object, ...]:
+    """Return the fields whose change is a transition."""
+    return () if status is None else (status.state, status.reason, status.is_maintenance)
 
 
 def _dated(status: Status, before: Status | None) -> Status:

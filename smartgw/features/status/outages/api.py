@@ -88,7 +88,9 @@ class ListedOutage(Model):
     duration_seconds: float = Field(examples=[252.0])
     state: OutageState = Field(examples=["down"], description="The worst state that it reached.")
     label: str = Field(examples=["Down"], description="What to call the state on a page.")
-    chosen: bool = Field(examples=[False], description="Whether it is a suspension, not a fault.")
+    chosen: bool = Field(
+        examples=[False], description="Whether it is a suspension or maintenance, not a fault."
+    )
     reason: StatusReason | GatewayReason = Field(
         examples=["app_unreachable"], description="The first cause."
     )
@@ -331,7 +333,7 @@ def _describe(derived: Derived, now: float, *, with_gateways: bool) -> dict[str,
         "end": None if outage.end is None else rfc3339(outage.end),
         "duration_seconds": round(max(0.0, end - outage.start), 1),
         "state": outage.state,
-        **status_words(outage.state, outage.reason),
+        **status_words(outage.state, outage.reason, is_maintenance=outage.is_maintenance),
         "reason": outage.reason,
         "message": outage.message,
         **counts,

@@ -10,6 +10,7 @@ from smartgw.client.names import not_found
 from smartgw.client.output import duration, print_error, print_result, with_label
 from smartgw.client.parser import Command, argument, int_in_range
 from smartgw.client.period import PERIOD_OPTIONS, TIME_FORMATS, period_parameters
+from smartgw.client.tables import state_word
 from smartgw.client.traffic import warn_about_coverage
 
 if TYPE_CHECKING:
@@ -98,7 +99,7 @@ def _heading(outage: ListedOutage) -> str:
     end = "now"
     if outage["end"] is not None:
         end = _shown(outage["end"]).removeprefix(f"{outage['start'][:10]} ")
-    facts = [f"{subject} {outage['state']} for {duration(outage['duration_seconds'])}"]
+    facts = [f"{subject} {state_word(outage)} for {duration(outage['duration_seconds'])}"]
     if outage["failed_requests"] is not None:
         facts.append(_counts(outage))
     if served := outage.get("served_requests"):

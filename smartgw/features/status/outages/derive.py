@@ -18,7 +18,6 @@ from smartgw.features.status.outages.records import (
     INTENDED,
     MANY_URLS,
     SEVERITY,
-    SUSPENSIONS,
     GatewayHistory,
     Interval,
     Outage,
@@ -159,8 +158,8 @@ def condense(
 def _outages(
     periods: Sequence[_Seen[Outage]], intervals: Sequence[_Seen[Interval]], now: float
 ) -> list[_Run]:
-    suspended = [seen for seen in periods if seen.record.reason in SUSPENSIONS]
-    faults = [seen for seen in periods if seen.record.reason not in SUSPENSIONS]
+    chosen = [seen for seen in periods if seen.record.is_chosen]
+    faults = [seen for seen in periods if not seen.record.is_chosen]
     intended = [seen for seen in intervals if seen.record.reason == INTENDED]
     requests = [seen for seen in intervals if seen.record.reason != INTENDED]
     runs = list(_runs(faults, [seen.record for seen in requests]))
@@ -171,12 +170,12 @@ def _outages(
     if runs:
         served_at = max((seen.record.end for seen in requests if seen.record.served), default=0.0)
         runs[-1].is_ongoing = _is_still_failing(runs[-1], served_at, now)
-    suspensions = list(_runs(suspended, ()))
+    chosen_runs = list(_runs(chosen, ()))
     with_status = [run for run in runs if run.periods]
     for seen in intended:
-        if run := _overlapping(suspensions, seen.record) or _overlapping(with_status, seen.record):
+        if run := _overlapping(chosen_runs, seen.record) or _overlapping(with_status, seen.record):
             run.counted.append(seen)
-    return runs + suspensions
+    return runs + chosen_runs
 
 
 def _runs(periods: Iterable[_Seen[Outage]], intervals: Iterable[Interval]) -> Iterator[_Run]:

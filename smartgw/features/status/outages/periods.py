@@ -88,7 +88,9 @@ class StatusPeriods:
             state = _app_state(after)
         if tracked is not None:
             is_suspended = after is not None and after.reason in SUSPENSIONS
-            if state is not None and is_suspended == (tracked.outage.reason in SUSPENSIONS):
+            is_maintenance = after is not None and after.is_maintenance and not hostname
+            was = tracked.outage.reason in SUSPENSIONS, tracked.outage.is_maintenance
+            if state is not None and (is_suspended, is_maintenance) == was:
                 tracked.outage = tracked.outage._replace(state=worse(tracked.outage.state, state))
                 self._changed[tracked] = None
                 return
@@ -175,7 +177,7 @@ def _has_led_here(hostname: Status | None) -> bool:
 
 
 def _continues(earlier: Outage, outage: Outage, *, is_starting: bool) -> bool:
-    if earlier.tenant != outage.tenant:
+    if earlier.tenant != outage.tenant or earlier.is_maintenance != outage.is_maintenance:
         return False
     if earlier.reason in SUSPENSIONS or outage.reason in SUSPENSIONS:
         return is_starting and earlier.reason == outage.reason

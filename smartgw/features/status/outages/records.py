@@ -7,6 +7,7 @@ from pydantic import ConfigDict, Field
 
 from smartgw.control.api.models import Model
 from smartgw.control.health.heartbeat import ReportModel
+from smartgw.control.live_status import MAINTENANCE_MESSAGE
 
 RETENTION_SECONDS: Final = 90 * 86_400
 MAX_PER_ANSWER: Final = 400
@@ -59,6 +60,15 @@ class Outage(NamedTuple):
     @property
     def key(self) -> OutageKey:
         return self.app_id, self.name, self.tenant, self.start
+
+    @property
+    def is_maintenance(self) -> bool:
+        return self.reason == "fixed_error" and self.message.startswith(MAINTENANCE_MESSAGE)
+
+    @property
+    def is_chosen(self) -> bool:
+        """Whether somebody turned the subject off. Such a period never includes a fault."""
+        return self.reason in SUSPENSIONS or self.is_maintenance
 
 
 OutageKey = tuple[str, str, str, float]

@@ -149,3 +149,21 @@ async def test_a_gateway_that_knows_only_the_query_of_0_2_0_takes_part():
             ((*subject, _, end, state, reason, _, failed),) = answer["outages"]
             assert (subject, end) == (["shop", "", "default"], None)
             assert (state, reason, failed) == ("down", "fixed_error", 2)
+
+
+async def test_maintenance_is_chosen_but_hides_no_fault_before_or_after_it(capsys):
+    def labels(body):
+        return [(item["label"], item["chosen"]) for item in body["outages"]]
+
+    async with in_process_gateway({}) as gateway:
+        await start_app(gateway, "shop")
+        await respond(gateway, "shop", 503)
+        await eventually(gateway, "GET outages?app=shop", labels)
+        await gateway.ok("PUT apps/shop/rules?force=true", {"plugins": [{"respond": {}}]})
+        expected = [("In maintenance", True), ("Down", False)]
+        await eventually(gateway, "GET outages?app=shop", lambda body: labels(body) == expected)
+        await respond(gateway, "shop", 503)
+        expected.insert(0, ("Down", False))
+        await eventually(gateway, "GET outages?app=shop", lambda body: labels(body) == expected)
+        assert await gateway.run("status", "outages", "shop") == 0
+        assert "shop in maintenance for" in capsys.readouterr().out
