@@ -326,6 +326,24 @@ async def test_each_reader_gets_a_step_that_they_can_take(
         await dashboard.assert_never_received("tenants resume", "resume_tenant")
 
 
+async def test_each_reader_is_told_what_to_do_at_a_quota(site: Site, chromium: Chromium) -> None:
+    platform, owner = site.platform, token(tenants=["umbrella"], exp=1 << 34)
+    platform.call_ok("PUT", "tenants/umbrella", {"quotas": {"domains": 1}})
+    platform.call_ok("PUT", "apps/full", {}, owner)
+    platform.call_ok("PUT", "apps/full/domains/full.example.com?wait=30", {}, owner)
+    steps = {owner: "ask support for a higher limit", None: "smartgw tenants set umbrella"}
+    for bearer, step in steps.items():
+        async with open_dashboard(
+            chromium, platform.gateway, bearer, route="apps/full/domains"
+        ) as dashboard:
+            await dashboard.click("Add domain")
+            await dashboard.fill("Domain", "another.example.com")
+            await dashboard.click("Add domain")
+            await dashboard.wait_text("Remove a domain and wait for 30 days", "dialog")
+            shown = await dashboard.text("dialog")
+            assert [text for text in steps.values() if text in shown] == [step]
+
+
 async def test_a_certificate_that_expires_this_week_is_not_green(
     site: Site, chromium: Chromium, tmp_path: Path
 ) -> None:

@@ -14,6 +14,7 @@ pytestmark = pytest.mark.slow
 
 FAILURES = 30
 APP_BAR_WIDTH = "parseFloat(document.querySelector('.lane-app .outage')?.getAttribute('width'))"
+CHOSEN_RANGE = "[aria-label='Period of outages'] [aria-pressed=true]"
 REQUESTS = "table[aria-label='Requests of this outage']"
 VISIBLE_BARS = """
 ["app", "hostname", "gateway"].map((scope) =>
@@ -52,7 +53,10 @@ async def test_a_tenant_sees_its_outages_on_a_timeline(chromium: Chromium, tmp_p
             await dashboard.wait_text("Suspended", "table[aria-label=Outages] .tone-neutral")
             assert await dashboard.page.evaluate(VISIBLE_BARS) == [1, 0, 1]
             await dashboard.page.wait_for(f"{APP_BAR_WIDTH} > 5")  # zoomed to the fresh outage
+            assert await dashboard.text(CHOSEN_RANGE) == ""
+            await dashboard.wait_text("The figures and the table cover the last 7d.")
             await dashboard.click("Zoom out")
+            await dashboard.wait_text("7d", CHOSEN_RANGE)
             await dashboard.page.wait_for(f"{APP_BAR_WIDTH} < 1")
             await dashboard.page.evaluate(
                 "document.querySelector('.lane-app .outage').dispatchEvent(new Event('click'))"
@@ -77,3 +81,12 @@ async def test_a_tenant_sees_its_outages_on_a_timeline(chromium: Chromium, tmp_p
             await dashboard.click("View all requests of this outage")
             await dashboard.wait_text("From: ")
             await dashboard.wait_text("GET /checkout", "tbody")
+
+            platform.call_ok("PUT", "apps/shop/rules?wait=30", {"plugins": [{"respond": {}}]})
+            platform.call_ok("PATCH", "apps/shop?wait=30", {"state": "active"})
+            wait_until(lambda: gateway.request(f"shop.{BASE_DOMAIN}").status == 503)
+            wait_until(lambda: "In maintenance" in str(platform.call_ok("GET", "outages")))
+            await dashboard.go("apps/shop?outages=1h")
+            await dashboard.wait_text("In maintenance", "table[aria-label=Outages] .tone-neutral")
+            gray_bars = "document.querySelectorAll('.lane-app .tone-neutral').length"
+            assert await dashboard.page.evaluate(gray_bars) >= 2  # with the suspension

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from smartgw.state.quorum import TOO_FEW_SERVERS
 from tests.support.browsers.browser import Chromium
 from tests.support.browsers.dashboard import (
     DESKTOP_WIDTH,
@@ -18,6 +19,7 @@ from tests.support.browsers.dashboard import (
     open_url,
 )
 from tests.support.gateways.gateway import Cluster, Gateway, wait_until
+from tests.support.gateways.tenant_gateways import run_platform
 from tests.support.hosts.tunnel_hosts import tunneled_host
 from tests.support.processes.programs import run
 from tests.support.processes.servers import Nats
@@ -29,6 +31,22 @@ VIEWS = (
 )
 APP_TABS = ("", "/rules", "/domains", "/keys", "/requests", "/usage", "/changes", "/settings")
 UNKNOWN_SETTING = "nonsense: is not a known setting"
+FAIL_LISTS = """{
+  const original = fetch;
+  const lists = /\\/(routes|certificates|outages|keys)(\\?|$)/;
+  globalThis.fetch = async (url, options) => lists.test(url)
+    ? Response.json({ error: { message: "try again" } }, { status: 503 })
+    : original(url, options);
+}"""
+ADD_PROBLEM = """{
+  const original = fetch;
+  globalThis.fetch = async (url, options) => {
+    const response = await original(url, options);
+    if (!String(url).includes("/problems")) return response;
+    const body = await response.json();
+    return Response.json({ ...body, problems: [{ ...%s, since: new Date().toISOString() }] });
+  };
+}"""
 ROW_COUNT = "document.querySelectorAll('main tbody tr').length"
 REFRESH = "import('/dashboard/core/router.js').then((router) => router.refresh())"
 SET_HIDDEN = """
@@ -286,3 +304,56 @@ async def test_an_app_id_cannot_become_a_command_to_copy(
     async with open_dashboard(chromium, shared.gateways[0]) as dashboard:
         for text, expected in cases.items():
             assert await dashboard.page.evaluate(COPYABLE_COMMAND % json.dumps(text)) == expected
+
+
+@pytest.mark.slow
+async def test_an_unread_or_failed_list_does_not_look_empty(chromium: Chromium) -> None:
+    with run_platform() as platform:
+        gateway, nats = platform.gateway, platform.cluster.nats
+        platform.call_ok("PUT", "apps/shop?wait=30", {"tenant": "acme"})
+        nats.kill()  # before anything has asked for the history
+        wait_until(lambda: gateway.revision() is None)
+        async with open_dashboard(chromium, gateway, route="tenants/default") as dashboard:
+            await dashboard.wait_text("has not read the stored history yet", "main")
+            assert "No recent changes" not in await dashboard.text("main")
+            await dashboard.go("")
+            await dashboard.wait_text("Created app shop", "main .item-list")
+            await dashboard.wait_text("has not read the stored history yet", "main")
+            nats.start()
+            await dashboard.wait_no_text("has not read the stored history yet")
+
+            await dashboard.go("apps/shop")
+            empty = ("No routes", "no certificates", "No outages", "No API keys")
+            for text in empty:
+                await dashboard.wait_text(text, "main")
+            await dashboard.go("")
+            await dashboard.page.evaluate(FAIL_LISTS)
+            await dashboard.go("apps/shop?outages=1h")
+            page = await dashboard.text("main")
+            assert page.count("This could not be loaded.") == len(empty)
+            assert [text for text in empty if text in page] == []
+
+
+@pytest.mark.slow
+async def test_the_choices_in_an_outage_are_a_list_with_a_link_and_a_command(
+    shared: Cluster, chromium: Chromium
+) -> None:
+    """The problem is added to the gateway's response, because a real one needs several machines."""
+    problem = {
+        "id": "changes_blocked",
+        "severity": "critical",
+        "message": TOO_FEW_SERVERS.why,
+        "effect": "",
+        "next_step": f"{TOO_FEW_SERVERS.next} Then run: smartgw gateways remove b",
+        "subject": {"kind": "nats", "name": "quorum"},
+        "gateways": [],
+        "count": 1,
+    }
+    async with open_dashboard(chromium, shared.gateways[0], route="hosts") as dashboard:
+        await dashboard.page.evaluate(ADD_PROBLEM % json.dumps(problem))
+        await dashboard.go("")
+        await dashboard.wait_text("Wait for the other servers", ".problem li")
+        assert "docs/" not in await dashboard.text(".problem")
+        assert await dashboard.text(".problem li code") == "smartgw gateways remove b"
+        await dashboard.click("the runbook")
+        await dashboard.wait_text("Too few machines are connected", ".prose")

@@ -141,6 +141,8 @@ async def test_a_tenant_sees_only_its_own_usage_and_quotas(
         await dashboard.assert_accessible()
         await dashboard.click("Your tenant")
         await dashboard.wait_text("2 of 1,000")
+        page = await dashboard.text("main")
+        assert page.index("2 of 1,000") < page.index("All other quotas have room.")
         assert not await dashboard.can_click("Edit Apps")
         await dashboard.assert_never_received("rival")
 

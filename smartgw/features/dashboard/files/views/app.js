@@ -188,7 +188,6 @@ export default {
     if (!data) return page({}, notFound());
     const { app, traffic, hosts, requests, record, routes, domains, certificates, keys, usage } =
       data;
-    const modelUsage = usage?.usage.filter((/** @type {any} */ row) => row.model) ?? [];
     const routed = record?.catalog || (routes?.routes.length && app.status.reason !== "no_hosts");
     const hostList =
       routed && !hosts.found ? nothing : hostsCard(app, hosts, Boolean(record?.catalog));
@@ -205,9 +204,10 @@ export default {
       ${requestsCard(app, requests)}
       <div class="two-columns">
         ${detailsCard(app, record)}
-        ${record?.catalog ? nothing : routesCard(app.app_id, routes?.routes ?? [])}
+        ${record?.catalog ? nothing : routesCard(app.app_id, app.state ? routes?.routes : [])}
         ${domainsCard(app.app_id, domains?.domains)} ${certificatesCard(certificates?.certificates)}
-        ${keysCard(app.app_id, keys?.keys)} ${usageCard(app.app_id, modelUsage)}
+        ${keysCard(app.app_id, keys?.keys)}
+        ${record?.protocol === "llm" ? usageCard(app.app_id, usage?.usage) : nothing}
       </div>`,
     );
   },

@@ -15,6 +15,7 @@ import {
   table,
   time,
 } from "../ui/index.js";
+import { HISTORY_UNREAD } from "./shared/item-card.js";
 import { rollbackButton, rollbackNote } from "./shared/rollback.js";
 
 /** @type {Record<string, ["ok" | "warning" | "info" | "neutral", string]>} */
@@ -60,10 +61,7 @@ async function loadChange(params) {
 
 /** @param {{changes: any[], found: number, next_cursor: string | null, complete: boolean}} data */
 function changeTable({ changes, found, next_cursor: nextCursor, complete }) {
-  const unknown = notice(
-    "warning",
-    "Earlier changes are not known, because this gateway has not read the stored history yet.",
-  );
+  const unknown = notice("warning", HISTORY_UNREAD);
   if (!complete && changes.length === 0) return unknown;
   const empty = emptyState({
     icon: "clock-history",

@@ -115,7 +115,7 @@ export default {
       html`${health} ${summary.apps ? nothing : welcome()}
       ${stats([trafficStats(summary.stats), hostsStat(summary)])} ${trafficCharts(traffic)}
       ${installationMap(summary, hosts)}
-      <div class="two-columns">${busiestApps(apps)}${changesCard(traffic.changes)}</div>`,
+      <div class="two-columns">${busiestApps(apps)}${changesCard(traffic.history)}</div>`,
     );
   },
 };

@@ -182,12 +182,12 @@ function render({
       key: (claim) => `${claim.domain} ${claim.app_id}`,
       found: domains.found,
     }),
-    apps.found || outages?.outages.length ? outagesCard(outages) : nothing,
+    apps.found || outages?.outages.length !== 0 ? outagesCard(outages) : nothing,
     html`<div class="page-heading"><h2>Usage this month</h2>${viewAll("usage", href("usage", month))}</div>`,
     usage ? totals(usage.total) : notice("info", "The usage is not available right now."),
     quotasCard(record, quotas),
     html`<div class="two-columns">
-      ${changesCard(changes?.changes, { tenant })}
+      ${changesCard(changes, { tenant })}
       <div class="stack">${tokensCard(tenant, tokens)} ${limitsCard(record)}</div>
     </div>`,
   ];

@@ -137,7 +137,8 @@ function costHint(total) {
 export function totals(total) {
   const cached = total.cached ? `${percent(total.cached / total.input)} cached` : "None cached";
   const failed = total.failures ? `${count(total.failures)} of them failed, ` : "";
-  const callsHint = `${failed}${count(total.refusals)} refused`;
+  const refused = total.refusals ? `${count(total.refusals)} more refused` : "0 refused";
+  const callsHint = `${failed}${refused}`;
   const traffic = [
     stat({ label: "Calls", value: count(total.calls), hint: callsHint }),
     stat({ label: "Data sent", value: bytes(total.bytes_sent), hint: "To clients" }),

@@ -45,12 +45,7 @@ export function certificatesCard(certificates) {
     value: certificateStatus(certificate),
   }));
   const empty = "This app has no certificates of its own.";
-  return itemCard({
-    title: "Certificates",
-    target: href("certificates"),
-    items: items ?? [],
-    empty,
-  });
+  return itemCard({ title: "Certificates", target: href("certificates"), items, empty });
 }
 
 /**
@@ -75,10 +70,11 @@ export function keysCard(appId, keys) {
 
 /**
  * @param {string} appId
- * @param {any[]} usage One row per model.
+ * @param {any[] | undefined} usage One row per model.
  */
 export function usageCard(appId, usage) {
-  const items = [...usage]
+  const items = usage
+    ?.filter((row) => row.model)
     .sort((left, right) => right.calls - left.calls)
     .map(({ model, calls, input, output }) => ({
       name: model,

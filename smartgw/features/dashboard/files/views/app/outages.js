@@ -16,7 +16,7 @@ import {
   table,
 } from "../../ui/index.js";
 import { statusTone } from "../../ui/status.js";
-import { optional, viewAll } from "../shared/common.js";
+import { optional, UNAVAILABLE, viewAll } from "../shared/common.js";
 import { requestTable } from "../shared/request-table.js";
 
 /** @import { Route } from "../../core/router.js" */
@@ -30,6 +30,7 @@ import { requestTable } from "../shared/request-table.js";
  * @property {string | null} end
  * @property {number} duration_seconds
  * @property {string} state
+ * @property {boolean} chosen
  * @property {string} message
  * @property {number | null} failed_requests
  * @property {number | null} abandoned_requests
@@ -80,7 +81,7 @@ function periodOf({ outages, day = "" }) {
 }
 
 /**
- * Returns the outage that the URL selects. Without any choice, that is the newest one if it is fresh.
+ * Returns the outage that the URL selects. Without any choice, that is one that lasts or is fresh.
  * @param {Outage[]} outages
  * @param {Route["query"]} query
  */
@@ -97,7 +98,8 @@ function selectedOutage(outages, { outage, outages: range, day }) {
       )
     );
   }
-  return range || day ? undefined : outages.find((item) => now() - endOf(item) < FRESH_MS);
+  if (range || day) return undefined;
+  return outages.find(({ end }) => !end) ?? outages.find((item) => now() - endOf(item) < FRESH_MS);
 }
 
 /** @param {Outage} outage */
@@ -116,7 +118,7 @@ function endOf({ end }) {
  */
 function requestFilter(outage) {
   const since = new Date(Date.parse(outage.start) - REQUEST_MARGIN_MS).toISOString();
-  return { app: outage.app_id, since, until: outage.end };
+  return { app: outage.app_id, match: outage.hostname?.replace("*", ""), since, until: outage.end };
 }
 
 /**
@@ -132,7 +134,9 @@ export async function loadOutages({ query }, filter) {
   const until = period.day && new Date(period.until).toISOString();
   const list = await optional(get("outages", { ...filter, since, until, limit: MAX_DRAWN }));
   const selected = selectedOutage(list?.outages ?? [], query);
-  const failures = selected?.scope === "app" ? await loadFailures(selected) : null;
+  // The gateways themselves answer the visitors of a paused domain.
+  const hasRequests = selected && (selected.scope === "app" || selected.chosen);
+  const failures = hasRequests ? await loadFailures(selected) : null;
   cached = { key, loadedAt: Date.now(), data: list && { ...list, period, selected, failures } };
   return cached.data;
 }
@@ -143,7 +147,7 @@ async function loadFailures(outage) {
   const isHanging = 2 * (outage.abandoned_requests ?? 0) > (outage.failed_requests ?? 0);
   const query = { ...requestFilter(outage), failed: true, status: isHanging ? "" : "5xx" };
   const list = await optional(get("requests", { ...query, limit: MAX_REQUESTS }));
-  return { requests: list?.requests ?? [], kind: isHanging ? "failed" : "5xx" };
+  return { requests: list?.requests, kind: isHanging ? "failed" : "5xx" };
 }
 
 /**
@@ -224,7 +228,7 @@ function timeline({ outages, recorded_since }, period) {
 
 /** @param {Outage} outage */
 function affected({ scope, app_id, hostname, gateways }) {
-  return scope === "gateway" ? `Gateway ${gateways.join(", ")}` : (hostname ?? app_id);
+  return scope === "gateway" ? `Gateway ${gateways.join(", ")}`.trim() : (hostname ?? app_id);
 }
 
 /** @param {Outage} outage */
@@ -238,20 +242,29 @@ function startCell(outage) {
   return html`<a class="text-nowrap" href=${target} @click=${onClick}>${dateTime(outage.start)}</a>`;
 }
 
+/** @typedef {{requests: any[] | undefined, kind: string} | null} Failures */
+
 /**
  * @param {Outage} outage
- * @param {{requests: any[], kind: string} | null} failures
+ * @param {Failures} failures
+ */
+function whyNoRequests({ failed_requests }, failures) {
+  if (!failures) return "Its requests did not reach the gateways, so none was recorded.";
+  if (!failures.requests) return "Its requests could not be loaded.";
+  if (failed_requests === 0) return "No request failed.";
+  return failed_requests
+    ? "The gateways no longer keep its requests. The access log has them."
+    : "It has no recent requests. The access log has any earlier ones.";
+}
+
+/**
+ * @param {Outage} outage
+ * @param {Failures} failures
  */
 function outageDetails(outage, failures) {
   const heading = html`<h3>${affected(outage)}, from ${dateTime(outage.start)}, for ${exactDuration(outage.duration_seconds)}</h3>`;
-  if (!failures?.requests.length) {
-    let text = "Its requests did not reach the gateways, so none was recorded.";
-    if (failures)
-      text = outage.failed_requests
-        ? "The gateways no longer keep its requests. The access log has them."
-        : "No request failed.";
-    return html`${heading}<p class="text-muted">${text}</p>`;
-  }
+  if (!failures?.requests?.length)
+    return html`${heading}<p class="text-muted">${whyNoRequests(outage, failures)}</p>`;
   const target = href("requests", { ...requestFilter(outage), kind: failures.kind });
   return html`<div class="page-heading">${heading}${viewAll("requests of this outage", target)}</div>
     ${requestTable({ label: "Requests of this outage", rows: failures.requests })}`;
@@ -303,10 +316,12 @@ function periodPicker({ range, day }) {
 
 /** @param {any} history The result of `loadOutages`. */
 export function outagesCard(history) {
-  if (!history) return nothing;
+  if (!history) return card({ title: "Outages" }, html`<p class="text-muted">${UNAVAILABLE}</p>`);
   const { outages, summary, period, selected, recorded_since, truncated, coverage } = history;
   const rows = period.day ? outages : outages.slice(0, MAX_LISTED);
   const notes = [
+    selected &&
+      `The timeline is zoomed to one outage. The figures and the table cover ${period.day || `the last ${period.range}`}.`,
     outages.length === 0 && !truncated && "No outages in this period.",
     Date.parse(recorded_since) > period.since &&
       `The history begins at ${dateTime(recorded_since)}.`,
@@ -320,7 +335,11 @@ export function outagesCard(history) {
   const zoomOut = selected ? button({ label: "Zoom out", small: true, onClick }) : nothing;
   const subtitle = notes.filter(Boolean).join(" ");
   return card(
-    { title: "Outages", subtitle, actions: [zoomOut, periodPicker(period)] },
+    {
+      title: "Outages",
+      subtitle,
+      actions: [zoomOut, periodPicker(selected ? { ...period, range: "" } : period)],
+    },
     html`${coverageNote(coverage)} ${figures(summary)}
     ${timeline(history, selected ? zoomedTo(selected) : period)}
     ${rows.length ? table({ label: "Outages", columns: COLUMNS, rows }) : nothing}

@@ -12,6 +12,8 @@ loadStyles(new URL("./status.css", import.meta.url));
 
 /** The platform's own tenant. */
 export const DEFAULT_TENANT = "default";
+/** Stands for something that `optional` could not load, which must not look like an empty list. */
+export const UNAVAILABLE = "This could not be loaded.";
 
 /**
  * Resolves to null if the API responds with an error. A view must still show its problems while
@@ -105,15 +107,16 @@ export function viewAll(what, target) {
   });
 }
 
-/** @param {Stats} stats */
-function errorRatio(stats) {
-  return html`<span class=${stats.failed ? "has-errors" : ""}>${percent(stats.error_ratio)}</span>`;
+/** @param {{stats: Stats, status?: {chosen?: boolean}}} row */
+function errorRatio({ stats, status }) {
+  const isFault = stats.failed && !status?.chosen;
+  return html`<span class=${isFault ? "has-errors" : ""}>${percent(stats.error_ratio)}</span>`;
 }
 
 /** @type {Column[]} The traffic of the last minute, for rows that have `stats`. */
 export const TRAFFIC_COLUMNS = [
   { title: "Requests", sort: "rate", numeric: true, cell: ({ stats }) => rate(stats.rate) },
-  { title: "Errors", sort: "failed", numeric: true, cell: ({ stats }) => errorRatio(stats) },
+  { title: "Errors", sort: "failed", numeric: true, cell: errorRatio },
   { title: "p95", sort: "p95_ms", numeric: true, cell: ({ stats }) => millis(stats.p95_ms) },
 ];
 

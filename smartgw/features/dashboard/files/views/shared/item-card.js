@@ -1,10 +1,12 @@
 // A card with the first few items of a list, and a link to the rest.
 import { href } from "../../core/router.js";
 import { card, html, time } from "../../ui/index.js";
-import { viewAll } from "./common.js";
+import { UNAVAILABLE, viewAll } from "./common.js";
 import { describeChange } from "./traffic.js";
 
 const MAX_ITEMS = 5;
+export const HISTORY_UNREAD =
+  "Earlier changes are not known, because this gateway has not read the stored history yet.";
 
 /**
  * @typedef {object} Item
@@ -30,7 +32,7 @@ export function itemCard({ title, subtitle, target, items, empty }) {
   );
   const body = rows?.length
     ? html`<ul class="item-list">${rows}</ul>`
-    : html`<p class="card-note">${items ? empty : "This information is not available."}</p>`;
+    : html`<p class="card-note">${items ? empty : UNAVAILABLE}</p>`;
   return card(
     { title, subtitle, flush: true, actions: target && viewAll(title.toLowerCase(), target) },
     body,
@@ -38,15 +40,21 @@ export function itemCard({ title, subtitle, target, items, empty }) {
 }
 
 /**
- * @param {import("./types.js").Change[] | undefined} changes
+ * @param {import("./types.js").ChangeList | null} history Null if it could not be loaded.
  * @param {{tenant?: string}} [filter] Selects them in the complete list.
  */
-export function changesCard(changes, filter = {}) {
-  const items = changes?.map((change) => ({
+export function changesCard(history, filter = {}) {
+  const items = history?.changes.map((change) => ({
     name: html`<a href=${href("changes", change.request_id)}>${describeChange(change)}</a>`,
     note: `by ${change.author}`,
     value: html`<span class="text-muted">${time(change.time)}</span>`,
   }));
-  const target = href("changes", filter);
-  return itemCard({ title: "Recent changes", target, items, empty: "No recent changes." });
+  const hasRoom = items && items.length > 0 && items.length < MAX_ITEMS;
+  return itemCard({
+    title: "Recent changes",
+    subtitle: hasRoom && !history?.complete && HISTORY_UNREAD,
+    target: href("changes", filter),
+    items,
+    empty: history?.complete ? "No recent changes." : HISTORY_UNREAD,
+  });
 }

@@ -8,7 +8,7 @@ import { selectedRange } from "../../ui/segmented.js";
 import { optional } from "./common.js";
 
 /** @import { Route } from "../../core/router.js" */
-/** @import { Change, Series, Stats } from "./types.js" */
+/** @import { Change, ChangeList, Series, Stats } from "./types.js" */
 
 const MAX_MARKERS = 50;
 /** Changes to credentials and webhooks are frequent and rarely explain a change in traffic. */
@@ -16,14 +16,14 @@ const UNMARKED_ACTIONS = /^(token|join_token|key|session|webhook)\.|^app\.(sign_
 
 /**
  * @param {Route} route
- * @returns {Promise<{series: Series, changes: Change[]}>}
+ * @returns {Promise<{series: Series, history: ChangeList | null}>}
  */
 export async function loadTraffic({ params, query }) {
-  const [series, audit] = await Promise.all([
+  const [series, history] = await Promise.all([
     get("traffic/history", { range: selectedRange(query), app: params.app }),
     optional(get("changes", { app: params.app, limit: MAX_MARKERS })),
   ]);
-  return { series, changes: audit?.changes ?? [] };
+  return { series, history };
 }
 
 /** @param {Change} change */
@@ -52,8 +52,9 @@ export function trafficStats(stats) {
   ];
 }
 
-/** @param {{series: Series, changes: Change[]}} traffic */
-export function trafficCharts({ series, changes }) {
+/** @param {{series: Series, history: ChangeList | null}} traffic */
+export function trafficCharts({ series, history }) {
+  const changes = history?.changes ?? [];
   const marked = changes.filter(({ action }) => !UNMARKED_ACTIONS.test(action));
   const markers = marked.map((change) => ({
     time: Date.parse(change.time) / 1000,

@@ -145,6 +145,8 @@
  * @property {{id: string, subject: {kind: string, name: string}} | null} grouped_under
  */
 
+/** @typedef {{changes: Change[], complete: boolean}} ChangeList */
+
 /**
  * @typedef {object} Change
  * @property {string} request_id

@@ -145,7 +145,7 @@ export function quotasCard(record, quotas) {
     )
     .sort((left, right) => Number(needsAttention(right)) - Number(needsAttention(left)));
   const notes = [
-    showsAll ? "API rates are counted per gateway." : "All other quotas have room.",
+    showsAll && "API rates are counted per gateway.",
     !isOperator() && "Ask support if you need more.",
     isOperator() && record.tenant === DEFAULT_TENANT && "The defaults do not limit operators here.",
   ];
@@ -157,6 +157,7 @@ export function quotasCard(record, quotas) {
   });
   return card(
     { title: "Quotas", subtitle: notes.filter(Boolean).join(" "), actions },
-    table({ label: "Quotas", columns: columnsFor(record), rows, key: (quota) => quota.name }),
+    html`${table({ label: "Quotas", columns: columnsFor(record), rows, key: (quota) => quota.name })}
+    ${showsAll ? nothing : html`<p class="text-muted">All other quotas have room.</p>`}`,
   );
 }
