@@ -149,6 +149,10 @@ class _RouteCache:
         size = 300 + 3 * len(document) + sum(map(_route_size, routes))
         with self._lock:
             if document not in self._entries:
+                # A platform's apps mostly have the same routes, which then share their memory.
+                latest = next(reversed(self._entries.values()), None)
+                if latest is not None and latest.routes == routes:
+                    routes = latest.routes
                 is_full = self._size > self._max_size
                 self._entries[document] = _CachedRoutes(app_id, routes, size)
                 self._size += size

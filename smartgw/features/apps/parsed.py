@@ -18,8 +18,9 @@ from smartgw_hosts.protocol.strict_json import parse_object
 _ENTRY_SIZE: Final = 256
 _REGEX_SIZE: Final = 20_000
 """The bytes that a cache entry and a compiled expression take."""
+_PARSED_BASE_SIZE: Final = 2_000
 _PARSED_SIZE_FACTOR: Final = 10
-"""How many times the memory of their document parsed rules take."""
+"""Parsed rules take a base size, plus this multiple of their document's size."""
 _MIN_ENTRIES: Final = 2
 """The rules before and after a change must stay cached while it is checked, however large."""
 
@@ -68,7 +69,7 @@ def parse_rules(document: bytes | None) -> Rules | None:
     if document is None:
         return _NO_RULES
     size = _PARSED_SIZE_FACTOR * len(document) + _REGEX_SIZE * document.count(b'"regex"')
-    return _RULES.get([document], lambda: _parse(document), lambda _: size)
+    return _RULES.get([document], lambda: _parse(document), lambda _: _PARSED_BASE_SIZE + size)
 
 
 def readable_rules(document: bytes | None) -> Rules:

@@ -57,7 +57,7 @@ _FROM_GATEWAY: Final = b'{"from_gateway":true}'
 _ATTEMPTS: Final = 5
 _MAX_SINGLE_ADDITIONS: Final = 1_000
 """More would take seconds, so they are written in batches."""
-_ENTRIES_PER_DRAFT: Final = 5_000
+_ENTRIES_PER_DRAFT: Final = 500
 _RETRY_SECONDS: Final = 0.5
 
 
@@ -70,7 +70,7 @@ def state_of(records: Records) -> ConfigState:
 def _with_entries(
     state: ConfigState, entries: Iterable[KeyValueEntry], revision: int
 ) -> ConfigState:
-    # A draft also lists all of its changes, so a single one would take much more memory.
+    # A draft lists its changes and copies the shards that they touch, so it must stay small.
     for batch in batched(entries, _ENTRIES_PER_DRAFT, strict=False):
         draft = Draft(state)
         for entry in batch:
