@@ -7,7 +7,7 @@ from smartgw.base import lazy_imports
 # Visitors must not wait for an import, and a setup or a check must find a missing package at once.
 _LOADED_AT_ONCE = ("worker", "host", "serve", "init", "join", "version")
 # The others would spend more on finding and loading the compiled modules than they gain.
-_COMPILED = ("worker", "host", "serve", "backup")
+_COMPILED = ("worker", "host", "serve")
 
 _command = "".join(sys.argv[1:2]).removeprefix("--")
 if _command not in _LOADED_AT_ONCE and "--check" not in sys.argv:

@@ -3,7 +3,7 @@
 from collections.abc import Collection
 from typing import Any, Final
 
-from smartgw.control.api.responses import rfc3339
+from smartgw.control.api.models import rfc3339
 from smartgw.control.last_uses import UNAVAILABLE, LastUses
 from smartgw.control.services import Services
 from smartgw.state import jetstream

@@ -11,8 +11,7 @@ from typing import Any, Final, Literal, NamedTuple
 from pydantic import Field
 
 from smartgw.base.permissions import Permission, Permissions
-from smartgw.control.api.models import Model, Time
-from smartgw.control.api.responses import rfc3339
+from smartgw.control.api.models import Model, Time, rfc3339
 from smartgw.routing.host_score import HostFault
 from smartgw.routing.model_catalog import Deployment
 from smartgw.telemetry.status_reasons import AppReason, StatusReason

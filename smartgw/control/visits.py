@@ -14,10 +14,9 @@ from dataclasses import dataclass, field
 from itertools import batched
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
-from smartgw.control.api.models import Model
+from smartgw.control.api.models import Model, rfc3339
 from smartgw.control.api.operations import Reply
 from smartgw.control.api.relay import ReadCall, gateway_query
-from smartgw.control.api.responses import rfc3339
 from smartgw.control.health.heartbeat import (
     REPORT_SECONDS,
     GatewayReport,

@@ -23,8 +23,8 @@ from typing import Any, Final
 
 from smartgw.base.os.daily_log import DailyLog
 from smartgw.base.wording import summarize_names
+from smartgw.control.api.models import rfc3339
 from smartgw.control.api.operations import ApiRequest
-from smartgw.control.api.responses import rfc3339
 from smartgw.control.health.changes import ReportedChange
 from smartgw.state.interface import ChangeOwners, RecordVersions
 from smartgw_hosts.protocol.rate_limited_log import RateLimitedLogger

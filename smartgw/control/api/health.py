@@ -11,7 +11,7 @@ from aiohttp import web
 from pydantic import ConfigDict, Field
 
 from smartgw.base.permissions import Permission
-from smartgw.control.api.models import MAX_PAGE, Model, Time
+from smartgw.control.api.models import MAX_PAGE, Model, Time, rfc3339
 from smartgw.control.api.operations import (
     Access,
     ApiRequest,
@@ -23,7 +23,7 @@ from smartgw.control.api.operations import (
 )
 from smartgw.control.api.period import Period
 from smartgw.control.api.relay import ReadCall
-from smartgw.control.api.responses import ApiError, rfc3339
+from smartgw.control.api.responses import ApiError
 from smartgw.control.api.services import ApiServices, problem_types
 from smartgw.control.health.history import RESOLVED_SECONDS
 from smartgw.control.health.shared_problems import SharedProblem, merge_duplicates

@@ -3,7 +3,7 @@
 import re
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import MISSING, fields
-from datetime import datetime
+from datetime import UTC, datetime
 from functools import cache, cached_property
 from pathlib import Path
 from types import GenericAlias
@@ -19,6 +19,7 @@ from smartgw_hosts.protocol.ids import ID_PATTERN, check_app_id
 
 MAX_PAGE = 1000
 DEFAULT_PAGE = 100
+_END_OF_YEAR_9999: Final = 253_402_300_799.0
 
 
 class Model(BaseModel):
@@ -76,6 +77,14 @@ def _flag(value: object) -> object:
     if value not in ("0", "1", "true", "false"):
         raise ValueError("must be true or false")
     return value
+
+
+def rfc3339(unix: float) -> str:
+    """Return Unix seconds in the API's format: UTC with milliseconds."""
+    # A record may hold a time that RFC 3339 cannot express.
+    unix = min(max(unix, 0.0), _END_OF_YEAR_9999)
+    text = datetime.fromtimestamp(unix, UTC).isoformat(timespec="milliseconds")
+    return text.removesuffix("+00:00") + "Z"
 
 
 def parse_unix_time(text: str) -> float:

@@ -18,7 +18,7 @@ from pydantic import BaseModel
 from smartgw.base.encryption import Encryptor
 from smartgw.base.hostnames import split_hostname_key
 from smartgw.base.sorted_keys import SortedKeys
-from smartgw.control.api.models import Page, SearchedPage, page_of
+from smartgw.control.api.models import Page, SearchedPage, page_of, rfc3339
 from smartgw.control.api.operations import (
     Access,
     ApiRequest,
@@ -34,7 +34,6 @@ from smartgw.control.api.responses import (
     BadBody,
     newer_version,
     parameter,
-    rfc3339,
     state_conflict,
     unavailable,
     unknown,

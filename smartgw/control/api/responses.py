@@ -7,7 +7,6 @@ import json
 import logging
 import secrets
 from collections.abc import Awaitable, Callable, Mapping, MutableMapping
-from datetime import UTC, datetime
 from hashlib import sha256
 from typing import Any, Final, NamedTuple
 
@@ -328,17 +327,6 @@ class StaticResponse(web.StreamResponse):
         for start in range(0, len(unsent), _STATIC_CHUNK_BYTES):
             await self.write(unsent[start : start + _STATIC_CHUNK_BYTES])
         await super().write_eof(data)
-
-
-_END_OF_YEAR_9999: Final = 253_402_300_799.0
-
-
-def rfc3339(unix: float) -> str:
-    """Return Unix seconds in the API's format: UTC with milliseconds."""
-    # A record may hold a time that RFC 3339 cannot express.
-    unix = min(max(unix, 0.0), _END_OF_YEAR_9999)
-    text = datetime.fromtimestamp(unix, UTC).isoformat(timespec="milliseconds")
-    return text.removesuffix("+00:00") + "Z"
 
 
 def allow(

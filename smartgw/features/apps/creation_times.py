@@ -9,7 +9,7 @@ from collections.abc import Collection
 from hashlib import blake2b
 from typing import Any, Final
 
-from smartgw.control.api.responses import rfc3339
+from smartgw.control.api.models import rfc3339
 from smartgw.control.context import Context
 from smartgw.control.last_uses import LastUses
 from smartgw.features.apps.records import APPS, app_key

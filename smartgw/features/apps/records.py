@@ -40,8 +40,8 @@ from smartgw.control.api.models import (
     checked_by,
     parse_unix_time,
     request_model,
+    rfc3339,
 )
-from smartgw.control.api.responses import rfc3339
 from smartgw.features.apps.access_config import (
     ACCESS_CONFIG_FIELDS,
     format_version,

@@ -21,6 +21,7 @@ from smartgw.control.api.models import (
     Time,
     checked_by,
     page_of,
+    rfc3339,
 )
 from smartgw.control.api.operations import (
     ApiRequest,
@@ -37,7 +38,6 @@ from smartgw.control.api.responses import (
     bad_parameter,
     newer_version,
     require_permission,
-    rfc3339,
     state_conflict,
     unavailable,
     unknown,

@@ -9,7 +9,16 @@ from typing import Any, Final, Literal
 from pydantic import Field, ValidationError
 
 from smartgw.control.api.health import HealthApi
-from smartgw.control.api.models import MAX_PAGE, Id, Model, NextCursor, Page, PageSize, Time
+from smartgw.control.api.models import (
+    MAX_PAGE,
+    Id,
+    Model,
+    NextCursor,
+    Page,
+    PageSize,
+    Time,
+    rfc3339,
+)
 from smartgw.control.api.operations import (
     ApiRequest,
     BoundOperation,
@@ -19,7 +28,7 @@ from smartgw.control.api.operations import (
     endpoint,
 )
 from smartgw.control.api.relay import ReadCall
-from smartgw.control.api.responses import bad_parameter, rfc3339, unknown
+from smartgw.control.api.responses import bad_parameter, unknown
 from smartgw.control.context import Context
 from smartgw.control.health.heartbeat import (
     FORGET_SECONDS,

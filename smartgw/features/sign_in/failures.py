@@ -8,8 +8,9 @@ from aiohttp import web
 
 from smartgw.base.capacity import CapacityLimit
 from smartgw.base.errors import Reason
+from smartgw.control.api.models import rfc3339
 from smartgw.control.api.quotas import CLIENT
-from smartgw.control.api.responses import APP_REFUSAL, ApiError, rfc3339
+from smartgw.control.api.responses import APP_REFUSAL, ApiError
 from smartgw.control.context import Context
 from smartgw.features.credentials.tokens.sessions_api import AttemptLimiter
 from smartgw.features.sign_in.data.tickets import Ticket

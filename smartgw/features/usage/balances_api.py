@@ -9,9 +9,9 @@ from typing import Any
 from pydantic import Field
 
 from smartgw.base.permissions import DEFAULT_TENANT
-from smartgw.control.api.models import MAX_PAGE, Model, Time
+from smartgw.control.api.models import MAX_PAGE, Model, Time, rfc3339
 from smartgw.control.api.operations import ApiRequest, Endpoints, OperationScope, Reply, endpoint
-from smartgw.control.api.responses import rfc3339, unavailable
+from smartgw.control.api.responses import unavailable
 from smartgw.control.context import Context
 from smartgw.control.event_source import EventSource, Observation
 from smartgw.features.credentials.keys.budget_groups import GROUPS

@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any, Final
 
 from smartgw.base.os import memory
-from smartgw.control.api.responses import rfc3339
+from smartgw.control.api.models import rfc3339
 from smartgw.control.event_source import EventSource, Observation
 from smartgw.features.webhooks.queue import SUMMARY, Entry, Event, Failure, Queue, WebhookDelivery
 

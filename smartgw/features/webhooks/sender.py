@@ -18,7 +18,7 @@ import standardwebhooks
 from smartgw.base.encryption import DecryptionError
 from smartgw.base.http_client import new_session
 from smartgw.base.permissions import DEFAULT_TENANT
-from smartgw.control.api.responses import rfc3339
+from smartgw.control.api.models import rfc3339
 from smartgw.control.context import Context
 from smartgw.control.tenants.records import tenant_in
 from smartgw.features.apps.queries import app_tenant, name_holder, serving_app

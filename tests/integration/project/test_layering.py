@@ -67,7 +67,6 @@ IO_MODULES = {
 PURE_PARTS = {
     "os.strerror",
     "threading.Lock",
-    "smartgw.control.api.responses.rfc3339",
     "smartgw.settings.gateway.Settings",
     "smartgw.settings.gateway.compose",
     "smartgw.settings.values.MACHINE",

@@ -49,7 +49,7 @@ def output_of(command: list[str], code: str) -> list[str]:
         (
             "backup",
             "from smartgw.cli import backup, restore; backup.prepare_for_records()",
-            {"acme", "aiohttp.client", "redis", "smartgw.app", "smartgw.control.core"},
+            {"acme", "aiohttp", "cryptography", "redis", "smartgw.app", "smartgw.control.core"},
         ),
     ],
     ids=["host", "supervisor", "worker", "control process", "backup"],

@@ -26,7 +26,7 @@ from pathlib import Path
 from typing import Any
 
 from smartgw.client.client import ApiEndpoint, Unreachable, _send_once
-from smartgw.control.api.responses import rfc3339
+from smartgw.control.api.models import rfc3339
 from smartgw.features.gateways.local.directory import MachineDirectory
 from smartgw.features.gateways.records import Ports
 from smartgw.features.hosts.records import enrollment_key

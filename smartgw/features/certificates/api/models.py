@@ -6,8 +6,7 @@ from pydantic import AfterValidator, Field
 
 from smartgw.base.hostnames import MAX_HOSTNAME, canonical_pattern
 from smartgw.base.pasted import MAX_PASTED
-from smartgw.control.api.models import Flag, Id, Model, PageSize, StoredPage, Time
-from smartgw.control.api.responses import rfc3339
+from smartgw.control.api.models import Flag, Id, Model, PageSize, StoredPage, Time, rfc3339
 from smartgw.features.apps.records import Labels
 from smartgw.features.certificates.advice import describe_failure
 from smartgw.features.certificates.supplied.records import (

@@ -8,6 +8,7 @@ from functools import partial
 from hashlib import sha256
 
 from smartgw.base.hostnames import canonical_hostname, is_wildcard, wildcard_of
+from smartgw.control.api.models import rfc3339
 from smartgw.control.api.operations import (
     ApiRequest,
     Endpoints,
@@ -23,7 +24,6 @@ from smartgw.control.api.responses import (
     bad_parameter,
     forbidden,
     parameter,
-    rfc3339,
     state_conflict,
 )
 from smartgw.control.context import Context

@@ -8,6 +8,7 @@ from typing import Any, Final
 from pydantic import Field
 
 from smartgw.control.api import models
+from smartgw.control.api.models import rfc3339
 from smartgw.control.api.operations import (
     ApiRequest,
     Endpoints,
@@ -16,7 +17,7 @@ from smartgw.control.api.operations import (
     ResponseSpec,
     endpoint,
 )
-from smartgw.control.api.responses import ApiError, rfc3339, unavailable
+from smartgw.control.api.responses import ApiError, unavailable
 from smartgw.control.context import Context
 from smartgw.control.health.changes import ReportedChange
 from smartgw.features.apps.queries import policy_keys_of

@@ -4,7 +4,7 @@ import secrets
 import time
 from collections.abc import Mapping
 
-from smartgw.control.api.responses import rfc3339
+from smartgw.control.api.models import rfc3339
 from smartgw.control.health.changes import PLATFORM_AUTHOR, ReportedChange
 from smartgw.features.changes.backup.client import BucketClient
 from smartgw.features.changes.backup.plan import Plan

@@ -22,6 +22,7 @@ from smartgw.control.api.models import (
     page_of,
     parse_unix_time,
     request_model,
+    rfc3339,
 )
 from smartgw.control.api.operations import (
     ApiRequest,
@@ -32,13 +33,7 @@ from smartgw.control.api.operations import (
     endpoint,
 )
 from smartgw.control.api.resources import Records, tenants_listed
-from smartgw.control.api.responses import (
-    parameter,
-    resolve_tenant,
-    rfc3339,
-    state_conflict,
-    unknown,
-)
+from smartgw.control.api.responses import parameter, resolve_tenant, state_conflict, unknown
 from smartgw.control.context import Context
 from smartgw.control.credential_use import CredentialUse
 from smartgw.features.credentials.keys.records import (

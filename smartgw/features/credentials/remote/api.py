@@ -4,17 +4,12 @@ import contextlib
 import time
 from typing import Any, Final
 
+from smartgw.control.api.models import rfc3339
 from smartgw.control.api.operations import (
     ApiRequest,
 )
 from smartgw.control.api.resources import Records, loaded_store
-from smartgw.control.api.responses import (
-    ApiError,
-    parameter,
-    rate_limited,
-    rfc3339,
-    unauthorized,
-)
+from smartgw.control.api.responses import ApiError, parameter, rate_limited, unauthorized
 from smartgw.control.context import Context
 from smartgw.features.credentials.remote.authentication import calling_gateway, presented_token
 from smartgw.features.credentials.tokens.records import (

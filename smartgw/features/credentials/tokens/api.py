@@ -22,6 +22,7 @@ from smartgw.control.api.models import (
     Time,
     checked_by,
     page_of,
+    rfc3339,
 )
 from smartgw.control.api.operations import (
     Access,
@@ -37,7 +38,6 @@ from smartgw.control.api.responses import (
     BadBody,
     forbidden,
     require_permission,
-    rfc3339,
     state_conflict,
     unknown,
 )

@@ -16,7 +16,7 @@ from smartgw.base.hostnames import canonical_origin
 from smartgw.control.api.access import SIGN_OUT_PATH
 from smartgw.control.api.anonymous import wait_outside_allowance
 from smartgw.control.api.authentication import SESSION_ISSUER, TOKEN_SECONDS
-from smartgw.control.api.models import Model, Time
+from smartgw.control.api.models import Model, Time, rfc3339
 from smartgw.control.api.operations import (
     Access,
     ApiRequest,
@@ -33,7 +33,6 @@ from smartgw.control.api.responses import (
     BadBody,
     rate_limited,
     require_https,
-    rfc3339,
     unavailable,
 )
 from smartgw.control.context import Context

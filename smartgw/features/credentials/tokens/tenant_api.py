@@ -7,10 +7,10 @@ from typing import Final
 from pydantic import Field
 
 from smartgw.base.permissions import DEFAULT_TENANT, Permission
-from smartgw.control.api.models import DEFAULT_PAGE, Model, PageSize, Time
+from smartgw.control.api.models import DEFAULT_PAGE, Model, PageSize, Time, rfc3339
 from smartgw.control.api.operations import ApiRequest, Endpoints, OperationScope, Reply, endpoint
 from smartgw.control.api.resources import loaded_store
-from smartgw.control.api.responses import parameter, rfc3339
+from smartgw.control.api.responses import parameter
 from smartgw.control.context import Context
 from smartgw.features.credentials.tokens.delegation import is_admin
 from smartgw.features.credentials.tokens.records import ACTS_FOR, ApiToken, TokenRole

@@ -10,7 +10,7 @@ from typing import Any, Final
 from smartgw.base.hostnames import WILDCARD
 from smartgw.base.pasted import in_unicode
 from smartgw.base.permissions import Permission
-from smartgw.control.api.models import page_of
+from smartgw.control.api.models import page_of, rfc3339
 from smartgw.control.api.operations import (
     ApiRequest,
     BoundOperation,
@@ -21,7 +21,7 @@ from smartgw.control.api.operations import (
     endpoint,
 )
 from smartgw.control.api.resources import Records, loaded_store, no_state, tenants_listed
-from smartgw.control.api.responses import ApiError, require_app, rfc3339
+from smartgw.control.api.responses import ApiError, require_app
 from smartgw.control.context import Context
 from smartgw.control.live_status import LiveState, Reader, Status
 from smartgw.features.apps.domain_keys import DOMAINS, domain_key

@@ -8,10 +8,10 @@ from nacl.exceptions import CryptoError
 from pydantic import Field
 
 from smartgw.base.permissions import Permission
-from smartgw.control.api.models import Model, Time
+from smartgw.control.api.models import Model, Time, rfc3339
 from smartgw.control.api.operations import ApiRequest, Endpoints, Reply, ResponseSpec, endpoint
 from smartgw.control.api.resources import store_of
-from smartgw.control.api.responses import ApiError, BadBody, rfc3339
+from smartgw.control.api.responses import ApiError, BadBody
 from smartgw.control.context import Context
 from smartgw.features.gateways.membership import Membership
 from smartgw.features.gateways.records import (

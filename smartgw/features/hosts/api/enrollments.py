@@ -6,9 +6,9 @@ from functools import partial
 from typing import Any
 
 from smartgw.control.api import models
+from smartgw.control.api.models import rfc3339
 from smartgw.control.api.operations import ApiRequest, Reply
 from smartgw.control.api.resources import Records, Resource
-from smartgw.control.api.responses import rfc3339
 from smartgw.features.apps.queries import of_tenant_apps
 from smartgw.features.hosts.api.models import (
     EnrollmentListQuery,

@@ -4,9 +4,10 @@ import time
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple, Self
 
+from smartgw.control.api.models import rfc3339
 from smartgw.control.api.operations import Endpoints, Reply, endpoint
 from smartgw.control.api.relay import ReadCall
-from smartgw.control.api.responses import ApiError, rfc3339
+from smartgw.control.api.responses import ApiError
 from smartgw.control.context import Context
 from smartgw.control.live_status import Statuses
 from smartgw.features.hosts.api.models import HostDetail

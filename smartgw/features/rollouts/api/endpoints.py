@@ -11,6 +11,7 @@ from typing import Any, Final, Protocol
 
 from smartgw.base.permissions import Permission
 from smartgw.base.wording import summarize_names
+from smartgw.control.api.models import rfc3339
 from smartgw.control.api.operations import (
     Access,
     ApiRequest,
@@ -24,7 +25,7 @@ from smartgw.control.api.operations import (
 )
 from smartgw.control.api.parsing import json_pointer
 from smartgw.control.api.resources import no_state
-from smartgw.control.api.responses import ApiError, BadBody, require_permission, rfc3339, unknown
+from smartgw.control.api.responses import ApiError, BadBody, require_permission, unknown
 from smartgw.control.context import Context
 from smartgw.control.health.changes import PLATFORM_AUTHOR
 from smartgw.features.apps.deleted import rollout_markers

@@ -18,10 +18,11 @@ from smartgw.control.api.models import (
     checked_by,
     page_of,
     parse_unix_time,
+    rfc3339,
 )
 from smartgw.control.api.operations import ApiRequest, Endpoints, Reply, ResponseSpec, endpoint
 from smartgw.control.api.resources import Records, require_encryptor, store_of
-from smartgw.control.api.responses import ApiError, BadBody, rfc3339, unknown
+from smartgw.control.api.responses import ApiError, BadBody, unknown
 from smartgw.control.context import Context
 from smartgw.features.apps.parsed import readable_rules
 from smartgw.features.apps.queries import app_at, app_names, effective_rules, get_app

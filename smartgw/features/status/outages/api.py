@@ -9,7 +9,7 @@ from urllib.parse import urlsplit
 from pydantic import Field
 
 from smartgw.base.hostnames import canonical_pattern, wildcard_of
-from smartgw.control.api.models import DEFAULT_PAGE, Model, PageSize, Time
+from smartgw.control.api.models import DEFAULT_PAGE, Model, PageSize, Time, rfc3339
 from smartgw.control.api.operations import (
     ApiRequest,
     Endpoints,
@@ -19,14 +19,7 @@ from smartgw.control.api.operations import (
     endpoint,
 )
 from smartgw.control.api.period import Period
-from smartgw.control.api.responses import (
-    ApiError,
-    bad_parameter,
-    parameter,
-    require_app,
-    rfc3339,
-    unknown,
-)
+from smartgw.control.api.responses import ApiError, bad_parameter, parameter, require_app, unknown
 from smartgw.control.context import Context
 from smartgw.control.live_status import status_words
 from smartgw.features.apps.queries import name_holder, serving_app

@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from itertools import chain, product
 
 from smartgw.base.errors import Reason
-from smartgw.control.api.responses import rfc3339
+from smartgw.control.api.models import rfc3339
 from smartgw.control.context import Context
 from smartgw.features.hosts.api.hosts import HostRow
 from smartgw.features.hosts.feature import HostsFeature

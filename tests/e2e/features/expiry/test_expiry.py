@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from smartgw.cli.main import main
-from smartgw.control.api.responses import rfc3339
+from smartgw.control.api.models import rfc3339
 from tests.support.api import issuer
 from tests.support.gateways.gateway import BASE_DOMAIN, wait_until
 from tests.support.gateways.password_apps import RULE, Client

@@ -13,7 +13,7 @@ from urllib.parse import urlencode, urlsplit
 import pytest
 
 from smartgw.cli.main import main
-from smartgw.control.api.responses import rfc3339
+from smartgw.control.api.models import rfc3339
 from smartgw.features.sign_in.links.records import MAX_LINKS
 from tests.support.api import issuer
 from tests.support.clients.raw_http import RawResponse
