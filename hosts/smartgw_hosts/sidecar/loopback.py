@@ -63,7 +63,8 @@ class _SocketTables:
                         break  # the table begins with all listening sockets
                     digits, _, port = local.partition(":")
                     sockets.setdefault(int(port, 16), []).append((digits, int(uid)))
-        self._sockets, self._read_at = sockets, time.monotonic()
+        self._sockets = sockets
+        self._read_at = time.monotonic()
 
 
 _tables: Final = _SocketTables()
