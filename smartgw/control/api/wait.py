@@ -14,7 +14,7 @@ from smartgw.control.api.audit import Audit
 from smartgw.control.api.idempotency import REPLAYED_HEADER, IdempotentWrites, key_of_request
 from smartgw.control.api.models import MAX_WAIT_SECONDS, WARNINGS_HEADER
 from smartgw.control.api.operations import ApiRequest, BoundOperation, Reply
-from smartgw.control.api.responses import bad_parameter
+from smartgw.control.api.responses import ApiError, bad_parameter
 from smartgw.control.api.revocation import unapplied_effect
 from smartgw.control.api.services import ApiServices
 from smartgw.control.sync.acks import AckResults
@@ -126,7 +126,11 @@ class ResponseWaiter:
             return bound
 
         async def read(call: ApiRequest) -> Reply | web.StreamResponse:
-            reply = await handler(call)
+            try:
+                reply = await handler(call)
+            except ApiError:  # a 404 reports that something is gone
+                await self._gateway.data_plane.catch_up()
+                raise
             await self._gateway.data_plane.catch_up()
             return reply
 
