@@ -170,7 +170,10 @@ def _outages(
     if runs:
         served_at = max((seen.record.end for seen in requests if seen.record.served), default=0.0)
         runs[-1].is_ongoing = _is_still_failing(runs[-1], served_at, now)
-    chosen_runs = list(_runs(chosen, ()))
+    # Gateways see a change at different times, so a suspension and maintenance can overlap.
+    maintenance = _runs((seen for seen in chosen if seen.record.is_maintenance), ())
+    suspensions = _runs((seen for seen in chosen if not seen.record.is_maintenance), ())
+    chosen_runs = sorted((*maintenance, *suspensions), key=lambda run: run.end)
     with_status = [run for run in runs if run.periods]
     for seen in intended:
         if run := _overlapping(chosen_runs, seen.record) or _overlapping(with_status, seen.record):

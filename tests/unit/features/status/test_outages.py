@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from smartgw.control.health.heartbeat import MAX_BYTES
-from smartgw.control.live_status import LiveState, Status
+from smartgw.control.live_status import MAINTENANCE_MESSAGE, LiveState, Status
 from smartgw.features.status.outages.api import _describe, _summarize, hostname_in
 from smartgw.features.status.outages.availability import availability, unavailable_seconds
 from smartgw.features.status.outages.cli import _lines
@@ -186,6 +186,12 @@ def test_an_outage_appears_once_however_many_gateways_saw_it() -> None:
         (21, 22, "down", 0, "a"),
         (9, 20, "down", 3, "a", "b"),
     ]
+
+
+def test_maintenance_does_not_join_a_suspension_that_another_gateway_still_sees() -> None:
+    suspension = outage(10, 21, reason="app_suspended")
+    maintenance = outage(20, 30, reason="fixed_error", message=MAINTENANCE_MESSAGE)
+    assert [row[:2] for row in merged(a=[suspension], b=[maintenance])] == [(20, 30), (10, 21)]
 
 
 def test_apps_are_down_only_while_all_gateways_are() -> None:
