@@ -13,6 +13,7 @@ from aiohttp.test_utils import TestServer
 
 from tests.support.browsers.browser import Chromium
 from tests.support.paths import REPO
+from tests.support.processes.servers import WAIT_TIMEOUT
 
 pytestmark = pytest.mark.needs("chromium")
 
@@ -66,14 +67,17 @@ def test_keywords_belong_to_sections(build: Path) -> None:
 
 
 async def test_search_answers_questions_and_finds_names(site: str, chromium: Chromium) -> None:
-    for question, answer in ANSWERS.items():
-        async with chromium.page(f"{site}routing/routes/index.html") as page:
-            await page.wait_for(f"{STATUS} == ''")
-            await page.press("/")
-            await page.wait_for(f"{DIALOG}.activeElement?.name == 'search'")
+    # One page for all questions, because each page builds the whole index.
+    async with chromium.page(f"{site}routing/routes/index.html") as page:
+        await page.wait_for(f"{STATUS} == ''", timeout=3 * WAIT_TIMEOUT)
+        await page.press("/")
+        await page.wait_for(f"{DIALOG}.activeElement?.name == 'search'")
+        for question, answer in ANSWERS.items():
+            await page.evaluate(f"{DIALOG}.activeElement.select(), document.execCommand('delete')")
+            await page.wait_for(f"!{LINKS}.length")
             await page.command("Input.insertText", text=question)
             await page.wait_for(f"{LINKS}.length")
             links = (await page.evaluate(LINKS))[:3]
             assert any(link.startswith(site + answer) for link in links), (question, links)
-            await page.press("Enter")
-            await page.wait_for(f"location.href == {links[0]!r}")
+        await page.press("Enter")
+        await page.wait_for(f"location.href == {links[0]!r}")
