@@ -24,6 +24,7 @@ from tests.support.gateways.rollout_gateways import (
     served_markers,
     wait_for_all_reports,
 )
+from tests.support.gateways.tenant_gateways import run_platform
 
 pytestmark = pytest.mark.slow
 
@@ -100,6 +101,17 @@ async def test_an_aborted_edit_is_corrected_promoted_and_undone(federation, chro
         await dashboard.wait_text("Undone", "main")
         assert not await dashboard.can_click("Roll back", within="Aborted rollout")
         await dashboard.assert_never_received("c1/gateway-", "c2/gateway-")
+
+
+async def test_a_rollout_at_a_single_gateway_keeps_its_strategy(chromium):
+    with run_platform() as platform:
+        register(platform.gateway, "shop")
+        rollout = RolloutDriver(platform.gateway, "staged", rules={"shop": marked_rules("new")})
+        async with open_dashboard(
+            chromium, platform.gateway, route=f"rollouts/{rollout.id}"
+        ) as page:
+            await page.wait_text("Staged", "main")
+            assert "Custom waves" not in await page.text("main")
 
 
 async def test_earlier_requests_do_not_count_for_a_wave(federation, chromium, app):

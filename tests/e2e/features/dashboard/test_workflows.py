@@ -378,6 +378,7 @@ async def test_suspend_resume_and_delete(app: App, user: str) -> None:
         resumed = app.api("GET")
         assert {name for name in resumed if resumed[name] != changed[name]} <= {
             "etag",
+            "last_visited_at",
             "status",
             "updated_at",
         }
