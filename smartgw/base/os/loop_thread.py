@@ -5,6 +5,7 @@ import contextlib
 import signal
 import threading
 from collections.abc import Callable, Coroutine
+from concurrent.futures import ThreadPoolExecutor
 
 
 class UrgentThread(threading.Thread):
@@ -18,6 +19,9 @@ class LoopThread:
         self, name: str, new_loop: Callable[[], asyncio.AbstractEventLoop] = asyncio.new_event_loop
     ) -> None:
         self._loop = new_loop()
+        # The executor's module locks itself around forks. If the new thread imported it during
+        # one, only the second half of that would run, and release the thread's lock.
+        self._loop.set_default_executor(ThreadPoolExecutor(thread_name_prefix=name))
         self._thread = UrgentThread(target=self._run_loop, name=name, daemon=True)
         self._thread.start()
 
