@@ -376,7 +376,15 @@ class OrderRunner:
             record = replace(
                 record, uploader=uploader, issued_at=previous.issued_at, tenant=previous.tenant
             )
-        await self._inventory.write(name, record)
+        try:
+            await self._inventory.write(name, record)
+        except Conflict as conflict:
+            await self._inventory.bucket.catch_up(conflict.revision)
+            latest = self._inventory.get(name).record
+            if latest == stored.record or latest.id != stored.record.id:
+                raise
+            # An order has only noted its progress, and there is still the same certificate.
+            return await self.upload(name, chain, key, uploader=uploader)
         return stored.record if stored.exists else None, record
 
     async def delete_upload(self, name: str) -> CertificateRecord | None:

@@ -387,6 +387,25 @@ async def test_an_uploaded_certificate_is_replaced_only_in_its_last_sixth(fleet:
     await gateway.wait_for(lambda record: record.ca == "local", name)
 
 
+@pytest.mark.parametrize("is_replaced", [False, True])
+async def test_an_upload_conflicts_only_with_another_certificate(
+    fleet: Fleet, monkeypatch: pytest.MonkeyPatch, is_replaced: bool
+) -> None:
+    name = PRIVATE_CA_NAME
+    gateway = await fleet.start(hostnames=[])
+    overwrite = gateway.bucket.overwrite
+
+    async def lose_a_race(key: str, value: bytes | None) -> None:
+        monkeypatch.setattr(gateway.bucket, "overwrite", overwrite)
+        await gateway.store(CertificateRecord((name,), holder="other", id="new" * is_replaced))
+        raise Conflict(gateway.bucket.revision(key))
+
+    monkeypatch.setattr(gateway.bucket, "overwrite", lose_a_race)
+    with pytest.raises(Conflict) if is_replaced else contextlib.nullcontext():
+        await gateway.orders.upload(name, *issue(name, age=0.1))
+    assert gateway.record(name).uploaded != is_replaced
+
+
 async def test_a_name_gets_a_certificate_when_its_file_no_longer_covers_it(
     fleet: Fleet, monkeypatch: pytest.MonkeyPatch
 ) -> None:
