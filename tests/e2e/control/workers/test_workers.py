@@ -264,9 +264,8 @@ def test_a_request_that_waited_does_not_reach_a_revoked_host(
     def revoke_and_approve(connection: Any) -> None:
         revoke(two_worker_gateway, host)
         wait_until(lambda: two_worker_gateway.state(host.host_id) != "healthy")
-        two_worker_gateway.wait_for_routing_table()
         # A write returns only when every worker has applied all earlier changes.
-        workers_cluster.register(workers_cluster.new_app())
+        two_worker_gateway.internal(f"/api/v3/apps/{workers_cluster.new_app()}", "PUT", {})
         serve(connection)
 
     with closing(Upstream(revoke_and_approve)) as login:
