@@ -28,9 +28,11 @@ from tests.support.processes.nursery import nursery
 from tests.support.processes.servers import die_with
 
 WORKERS_PER_CORE = 3
-"""Most integration and end-to-end tests spend their time waiting for servers and timers."""
-SLOW_WORKERS_PER_CORE = 2
-"""Many slow and external tests start several machines, which takes more CPU time."""
+"""Most tests of the default tier spend their time waiting for servers and timers."""
+BUSY_WORKERS_PER_CORE = 2
+"""The other tiers start gateways, machines and browsers. More of those would only starve each
+other, until they miss the product's own timeouts.
+"""
 MAX_WORKERS = 12
 EXIT_SECONDS = 30.0
 
@@ -54,8 +56,8 @@ def count_workers(config: pytest.Config, files: Sequence[File]) -> int:
         return chosen
     if len(files) < 2 or config.getoption("usepdb"):
         return 0
-    has_slow_tests = any(tier_of(item) in ("slow", "external") for file in files for item in file)
-    per_core = SLOW_WORKERS_PER_CORE if has_slow_tests else WORKERS_PER_CORE
+    is_default_tier = all(tier_of(item) == "default" for file in files for item in file)
+    per_core = WORKERS_PER_CORE if is_default_tier else BUSY_WORKERS_PER_CORE
     return min(per_core * len(os.sched_getaffinity(0)), MAX_WORKERS)
 
 
