@@ -250,6 +250,7 @@ def is_walked(operation: Operation, steps: Iterable[str]) -> bool:
 
 
 @pytest.mark.extended
+@pytest.mark.timeout(900)  # counting lines takes over a minute of CPU time
 async def test_no_call_about_one_customer_visits_the_others(tmp_path, monkeypatch):
     # The warm-up fills the history, which would otherwise grow with every call.
     monkeypatch.setattr("smartgw.features.changes.history.MAX_CHANGES", 20)
