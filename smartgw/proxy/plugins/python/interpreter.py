@@ -161,12 +161,12 @@ def load(path: str) -> ModuleType:
     return plugin
 
 
-def report(error: Exception) -> None:
+def report(error: BaseException) -> None:
     """Print a traceback in one write, so that the gateway's log lines cannot end up inside it."""
     try:
         sys.stderr.write("".join(traceback.format_exception(error)))
     except MemoryError:
-        sys.excepthook(type(error), error, error.__traceback__)  # needs no memory
+        sys.__excepthook__(type(error), error, error.__traceback__)  # needs no memory
 
 
 def main(path: str, seconds: float, memory: int) -> None:
@@ -176,6 +176,7 @@ def main(path: str, seconds: float, memory: int) -> None:
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.SIG_IGN)
     resource.setrlimit(resource.RLIMIT_DATA, (memory, memory))
+    sys.excepthook = lambda _, error, __: report(error)
     results = os.dup(1)
     os.dup2(2, 1)  # keep the plugin's prints out of the result stream
 
