@@ -247,7 +247,7 @@ def test_commands_find_the_local_gateway(
     gateway = Gateway(cluster, {"listen": {"internal": internal}})
     try:
         gateway.spawn()
-        wait_until(lambda: main(["status"]) == 0)
+        wait_until(lambda: main(["status", "--gateways"]) == 0)
         assert name(gateway) in capsys.readouterr().out
         # Commands fetch the operator token without credentials, which must not count as a
         # rejection.

@@ -25,7 +25,7 @@ MAX_UNREAD_BYTES = 16 << 20
 
 @pytest.fixture
 def clusters(tmp_path: Path) -> Iterator[Federation]:
-    processes = {"workers": 2, "shutdown_delay": 0, "drain_timeout": 2, "stream_drain_timeout": 3}
+    processes = {"workers": 2, "shutdown_delay": 0, "drain_timeout": 8, "stream_drain_timeout": 9}
     with Federation(tmp_path, ("c1", "c2"), settings={"processes": processes}) as federation:
         yield federation
 
