@@ -120,11 +120,7 @@ def capacity(columns: Mapping[int, Readings], machine_mib: int) -> int:
     """Return how many customers fit on a machine, if memory grows evenly between the sizes."""
     total = _MEMORY_LIMITS[machine_mib]
     worker = total // 2 + 32
-    allowed = {MACHINE_MEMORY: float(machine_mib - _SYSTEM_MIB)}
-    if all(WORKER_MEMORY in rows for rows in columns.values()):
-        allowed[WORKER_MEMORY] = _SHARE_OF_LIMIT * worker
-    else:  # measured when a gateway was one process
-        allowed[GATEWAY_MEMORY] = _SHARE_OF_LIMIT * total
+    allowed = {MACHINE_MEMORY: machine_mib - _SYSTEM_MIB, WORKER_MEMORY: _SHARE_OF_LIMIT * worker}
     admitted = MemoryLimit(total << 20, worker << 20, MemorySource.MACHINE).config_bytes(1)
     counts = [admitted / (columns[max(columns)][CHARGED_MEMORY].value * 1_024)]
     for row, limit in allowed.items():
