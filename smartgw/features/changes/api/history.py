@@ -17,14 +17,15 @@ from smartgw.control.api.operations import (
     ResponseSpec,
     endpoint,
 )
+from smartgw.control.api.resources import store_of
 from smartgw.control.api.responses import ApiError, unavailable
 from smartgw.control.context import Context
-from smartgw.control.health.changes import ReportedChange
+from smartgw.control.health.changes import MAX_OWNERS, ReportedChange
 from smartgw.features.apps.queries import policy_keys_of
 from smartgw.features.apps.rules_toml import with_text
 from smartgw.features.changes.api.apply import ApplyApi
-from smartgw.features.changes.api.rollback_offers import RollbackOffers, refused
-from smartgw.features.changes.history import MAX_CHANGES, ChangeStatus
+from smartgw.features.changes.api.rollback_offers import GenerationTest, RollbackOffers, refused
+from smartgw.features.changes.history import MAX_CHANGES, ChangeStatus, past_size
 from smartgw.features.changes.stored_history import StoredHistory
 from smartgw.features.rollouts.outcomes import RecordDiff, RollbackOffer
 from smartgw.state.tenant_queue import TenantExecutor
@@ -85,7 +86,8 @@ class ChangeSummary(models.Model):
     rollout: str | None = Field(examples=[None], description="The rollout that it is a step of.")
     rollback: RollbackOffer | None = Field(
         description="Null if it was not requested, or could not be checked within two seconds. "
-        f"A list does not check a change of more than {_LIST_CHECK_RECORDS} records."
+        f"A list does not check a change of more than {_LIST_CHECK_RECORDS} records, or of a "
+        f"policy that had {MAX_OWNERS} apps or more."
     )
     action: str = Field(examples=["app.replace"])
     subject: str = Field(examples=["shop"], description="The IDs of the changed resources.")
@@ -182,7 +184,7 @@ class ChangesApi(Endpoints, tag="gateway"):
         )
         page, next_cursor = page_after(changes, query.cursor, query.limit)
         seconds = _LIST_CHECK_SECONDS if query.rollback else 0
-        rows = await self._rows(call, page, seconds, _LIST_CHECK_RECORDS)
+        rows = await self._rows(call, page, seconds, self._costly_among(page))
         return Reply(
             {
                 "changes": rows,
@@ -225,12 +227,24 @@ class ChangesApi(Endpoints, tag="gateway"):
         stored = await self.diff(call, generation) if generation else []
         return stored or _reported_records(change)
 
+    def _costly_among(self, changes: Sequence[ReportedChange]) -> GenerationTest:
+        # A check covers every app of a policy, and a change lists only the first of them.
+        wide = {
+            item.generation for item in changes if item.policies and len(item.apps) >= MAX_OWNERS
+        }
+
+        async def is_costly(generation: int) -> bool:
+            store = store_of(self._gateway)
+            return generation in wide or await past_size(store, generation) > _LIST_CHECK_RECORDS
+
+        return is_costly
+
     async def _rows(
         self,
         call: ApiRequest,
         changes: Sequence[ReportedChange],
         check_seconds: float,
-        max_records: int | None = None,
+        is_costly: GenerationTest | None = None,
     ) -> list[dict[str, Any]]:
         """Return each change as a `ChangeSummary`. Rollbacks are checked for `check_seconds`."""
         outcomes = self._history.log.outcomes()
@@ -239,7 +253,7 @@ class ChangesApi(Endpoints, tag="gateway"):
             offers = [_known_refusal(change, outcomes.undone) for change in changes]
             unchecked = [index for index, offer in enumerate(offers) if offer is None]
             generations = [changes[index].generation or 0 for index in unchecked]
-            checked = await self._offers.check(call, generations, check_seconds, max_records)
+            checked = await self._offers.check(call, generations, check_seconds, is_costly)
             for index, generation in zip(unchecked, generations, strict=True):
                 offers[index] = checked.get(generation)
         return [

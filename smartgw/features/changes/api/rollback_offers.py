@@ -1,7 +1,7 @@
 """Decides whether a caller can roll back a change, by rehearsing the rollback."""
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import replace
 from typing import Final
 
@@ -10,7 +10,7 @@ from smartgw.control.api.operations import ApiRequest
 from smartgw.control.api.responses import ApiError
 from smartgw.control.context import Context
 from smartgw.features.changes.api.apply import ApplyApi
-from smartgw.features.changes.history import MAX_CHANGES, past_size
+from smartgw.features.changes.history import MAX_CHANGES
 from smartgw.features.changes.summaries import describe_effect
 from smartgw.features.rollouts.outcomes import RollbackOffer
 from smartgw.state.interface import (
@@ -24,6 +24,8 @@ from smartgw_hosts.tasks import cancel_and_wait
 _CONCURRENT_CHECKS: Final = 4
 _MAX_REASON: Final = 500
 _MAX_WARNINGS: Final = 5
+
+type GenerationTest = Callable[[int], Awaitable[bool]]
 
 
 def refused(reason: str) -> RollbackOffer:
@@ -45,18 +47,18 @@ class RollbackOffers:
         call: ApiRequest,
         generations: Iterable[int],
         seconds: float,
-        max_records: int | None = None,
+        is_costly: GenerationTest | None = None,
     ) -> dict[int, RollbackOffer]:
         """Return the answers that are known within `seconds`, by generation.
 
-        A change with more than `max_records` records is left out, unless its answer is cached.
+        A change that `is_costly` is left out, unless its answer is cached.
         """
         offers: dict[int, RollbackOffer] = {}
         remaining = iter(dict.fromkeys(generations))
 
         async def work() -> None:
             for generation in remaining:
-                if offer := await self._offer(call, generation, max_records):
+                if offer := await self._offer(call, generation, is_costly):
                     offers[generation] = offer
 
         tasks = [asyncio.create_task(work()) for _ in range(_CONCURRENT_CHECKS)]  # noqa: TID251 - the result is read below
@@ -69,7 +71,7 @@ class RollbackOffers:
         return offers
 
     async def _offer(
-        self, call: ApiRequest, generation: int, max_records: int | None
+        self, call: ApiRequest, generation: int, is_costly: GenerationTest | None
     ) -> RollbackOffer | None:
         store, permissions = self._gateway.store, call.service.permissions
         if Permission.WRITE not in permissions.granted:
@@ -83,7 +85,7 @@ class RollbackOffers:
         cached = self._cached  # a change during the rehearsal replaces the attribute
         if (generation, permissions) not in cached:
             try:
-                if max_records is not None and await past_size(store, generation) > max_records:
+                if is_costly is not None and await is_costly(generation):
                     return None
                 cached[generation, permissions] = await self._rehearse(call, generation)
             except StateUnavailable as error:

@@ -79,8 +79,9 @@ def _diff(args: argparse.Namespace) -> int:
 
 CHANGES_EXAMPLES = """\
 The history covers the last 1,000 changes across all gateways, newest first. Times are in UTC.
-ROLLBACK says whether you can undo a change with `smartgw rollback GENERATION`. The audit log
-contains the records before and after each change.
+ROLLBACK says whether you can undo a change with `smartgw rollback GENERATION`. If it is
+unknown, as for a large change, try that command with --dry-run. The audit log contains the records
+before and after each change.
 
 examples:
   smartgw history

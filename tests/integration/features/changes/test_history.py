@@ -276,6 +276,26 @@ async def test_a_list_leaves_the_check_of_a_large_change_to_its_own_page(monkeyp
         assert detail["rollback"]["possible"]
 
 
+async def test_a_list_leaves_the_check_of_a_widely_used_policy_to_its_own_page(monkeypatch):
+    monkeypatch.setattr("smartgw.features.changes.api.history._LIST_CHECK_SECONDS", 30.0)
+    before, after = (
+        {"plugins": [{"ip_filter": {"allow": [network]}}]}
+        for network in ("192.0.2.0/24", "192.0.2.0/25")
+    )
+    async with in_process_gateway({}) as gateway:
+        for policy, count in (("wide", 50), ("narrow", 49)):
+            await gateway.ok(f"PUT policies/{policy}", before)
+            apps = {f"{policy}{number}": {"policy": policy} for number in range(count)}
+            await gateway.ok("POST changes", {"apps": apps})
+        await gateway.ok("PUT policies/wide", after)
+        await gateway.ok("PUT policies/narrow", after)
+        narrow, wide = (await gateway.ok("GET changes?rollback=true&limit=2"))["changes"]
+        assert narrow["rollback"]["possible"]
+        assert wide["rollback"] is None
+        (detail,) = (await gateway.ok(f"GET changes/{wide['request_id']}"))["changes"]
+        assert detail["rollback"]["possible"]
+
+
 async def test_a_diff_outlasts_its_rollback_and_stays_with_its_tenant():
     async with in_process_gateway({}) as gateway:
         await gateway.ok("PUT apps/notes", {"tenant": "acme"})
