@@ -1,5 +1,5 @@
 // A direct host in Node.js, without packages. Usage: node host.mjs http://ADDRESS:PORT
-// See docs/apps/announce-a-host.md#announce-an-app-in-another-language.
+// See docs/apps/announce-a-host.md.
 import crypto from "node:crypto";
 import { once } from "node:events";
 import fs from "node:fs";

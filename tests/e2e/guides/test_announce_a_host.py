@@ -1,4 +1,4 @@
-"""Follows the guide to hosts that announce themselves on NATS, in Python and in Node.js."""
+"""Runs hosts that announce themselves on NATS: the SDK's aiohttp example and the Node.js guide."""
 
 from dataclasses import replace
 
@@ -14,14 +14,9 @@ pytestmark = [*MARKS, pytest.mark.needs("node")]
 
 def test_python_and_node_hosts_announce_themselves(operator: Operator) -> None:
     operator.install()
+    announce_with_the_sdk(operator, Guide("apps/sdk.md"))
     with follow("apps/announce-a-host.md") as guide:
-        announce_with_the_sdk(operator, guide)
         announce_with_node(operator, guide)
-
-
-def save_join_token(operator: Operator, guide: Guide) -> None:
-    for fragment in ("smartgw invite host", "chmod 600", "> join-token"):
-        operator.run(guide.next(fragment))
 
 
 def start_host(operator: Operator, command: Command) -> Job:
@@ -41,14 +36,15 @@ def assert_serves_only_gateways(operator: Operator, machine: str) -> None:
 
 
 def announce_with_the_sdk(operator: Operator, guide: Guide) -> None:
-    save_join_token(operator, guide)
-    program = Guide("apps/sdk.md").file("shop.py", version=1)
+    operator.run(guide.next("smartgw invite host"))
+    operator.save("shop-1", "join-token", f"{operator.token}\n")
+    program = guide.file("shop.py", version=1)
     assert "aiohttp_middleware" in program
     operator.save("shop-1", "shop.py", program.replace("10.0.0.5", operator["shop-1"].address))
-    start = guide.next("shop.py")
+    start = Command("python3 shop.py", "shop-1")
     host = start_host(operator, start)
-    operator.repeat(guide.next("smartgw hosts"), " healthy")
-    request = guide.next("curl")
+    operator.repeat(Command("smartgw hosts", "gw-1"), " healthy")
+    request = Command("curl https://shop.apps.example.com/", "laptop")
     operator.repeat(request, "hello")
     assert_serves_only_gateways(operator, "shop-1")
 
@@ -58,7 +54,8 @@ def announce_with_the_sdk(operator: Operator, guide: Guide) -> None:
 
 
 def announce_with_node(operator: Operator, guide: Guide) -> None:
-    save_join_token(operator, guide)
+    for fragment in ("smartgw invite host", "chmod 600", "> join-token"):
+        operator.run(guide.next(fragment))
     operator.save("blog-1", "host.mjs", (REPO / "infra/examples/node-host/host.mjs").read_text())
     start = guide.next("node host.mjs")
     start = replace(start, line=start.line.replace("10.0.0.6", operator["blog-1"].address))

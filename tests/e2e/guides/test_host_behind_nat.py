@@ -1,12 +1,11 @@
 """Follows the guide for a host behind NAT."""
 
 import re
-from dataclasses import replace
 
 import pytest
 
 from tests.support.gateways.gateway import wait_until
-from tests.support.guides.reader import MARKS, Operator, follow
+from tests.support.guides.reader import MARKS, Command, Operator, follow
 
 pytestmark = [*MARKS, pytest.mark.needs("tinyproxy")]
 
@@ -17,12 +16,13 @@ def test_a_host_behind_nat_is_served_until_it_is_revoked(operator: Operator) -> 
     operator.install()
     machine = operator.internet.add_machine("shop-1", behind_nat=True)
     operator.start_app("shop-1")
-    with follow("apps/tunnels.md") as guide:
-        operator.run(guide.next("smartgw invite host"))
-        operator.start(guide.next("smartgw host")).wait_for(f"https://{SHOP}/")
-        operator.repeat(guide.next("curl"), "shop-1")
-        assert "healthy" in operator.run(guide.next("smartgw hosts show"))
+    operator.type("gw-1", "smartgw invite host --app shop")
+    join = Command("smartgw host --join TOKEN http://127.0.0.1:3000 --id shop-1", "shop-1")
+    operator.start(join).wait_for(f"https://{SHOP}/")
+    operator.wait_until_served({SHOP: "shop-1"})
+    assert "healthy" in operator.type("gw-1", "smartgw hosts show shop-1")
 
+    with follow("apps/tunnels.md") as guide:
         # After the reboot, only the proxy can reach the gateway.
         machine.power_off()
         machine.power_on()
@@ -35,10 +35,8 @@ def test_a_host_behind_nat_is_served_until_it_is_revoked(operator: Operator) -> 
         assert "accepts this host" in operator.start(guide.next("--check")).finish()
         assert operator.get(SHOP) == "shop-1"
 
-        token_id = re.compile(r"join-[0-9a-f]{12}")
-        listed = token_id.findall(operator.run(guide.next("tokens list")))
-        delete = guide.next("tokens revoke")
-        operator.run(replace(delete, line=token_id.sub(listed[0], delete.line)))
+    listed = re.findall(r"join-[0-9a-f]{12}", operator.type("gw-1", "smartgw tokens list"))
+    operator.type("gw-1", f"smartgw tokens revoke {listed[0]}")
     wait_until(lambda: "no_upstream" in operator.get(SHOP), description=lambda: operator.get(SHOP))
 
 

@@ -119,7 +119,7 @@ class Migration:
         """Return the status from the old proxy and from the gateway."""
         return [self.request(proxy, target).status for proxy in ("old", "gw-1")]
 
-    def compare(self) -> None:
+    def compare(self, admin_status: int = 403) -> None:
         """Follow step 4, and also compare the headers and what the backends receive."""
         self.wait_for("gw-1")
         self.save("laptop", "check.sh")
@@ -127,7 +127,8 @@ class Migration:
         self.run("after.txt")
         assert self.run("diff") == ""
         results = self.operator["laptop"].run("cat after.txt").replace(" \n", "\n")
-        assert f"```text\n{results}```" in self.guide.text
+        expected = self.guide.text.replace(f"403 {SITE}/admin", f"{admin_status} {SITE}/admin")
+        assert f"```text\n{results}```" in expected
         assert "admin" in self.run("smartgw explain").replace("/admin/users", "")
 
         self.assert_same(200, "/cart?item=a%20b", "-H X-Real-IP:192.0.2.1")
@@ -149,9 +150,9 @@ class Migration:
         assert " 308 " in self.operator["laptop"].run(f"curl -si http://{HOSTNAME}/")
 
 
-def first_sharing_command(guide: Guide) -> int:
-    """Return the number of commands that precede the nginx guide's section on sharing a machine."""
-    return len(list(documented_commands(guide.text.partition("## Share a machine")[0])))
+def commands_before(guide: Guide, heading: str) -> int:
+    """Return the number of commands that precede a section."""
+    return len(list(documented_commands(guide.text.partition(heading)[0])))
 
 
 @pytest.mark.needs("nginx")
@@ -162,7 +163,7 @@ def test_migrate_from_nginx(operator: Operator) -> None:
         operator.save(machine, "privkey.pem", key)
 
     with follow("start/migrate-from-nginx.md") as guide:
-        del guide.remaining[first_sharing_command(guide) :]
+        del guide.remaining[commands_before(guide, "## Share a machine") :]
         migration = Migration(operator, guide)
         migration.save("old", "shop.conf")
         operator.save("old", "nginx.conf", NGINX_CONF)
@@ -214,7 +215,7 @@ def test_share_a_machine_with_nginx_and_then_switch(operator: Operator) -> None:
     assert "/.well-known/" in run_failing(operator, init)
 
     with follow("start/migrate-from-nginx.md") as guide:
-        del guide.remaining[: first_sharing_command(guide)]
+        del guide.remaining[: commands_before(guide, "## Share a machine")]
         reload = guide.next("reload")
         # The reader has skipped the nginx file, so `init` must say what is missing.
         operator.start(guide.next("smartgw init")).wait_for("port_taken")
@@ -269,7 +270,13 @@ def test_migrate_from_traefik(operator: Operator) -> None:
         operator.save("gw-1", "acme.json", operator["old"].run("cat acme.json"))
         for fragment in ("acme.json", ".certificate", ".key", "certs upload", "rm"):
             migration.run(fragment)
-        migration.compare()
+
+    # The page refers to the nginx guide for the remaining steps.
+    with follow("start/migrate-from-nginx.md") as guide:
+        del guide.remaining[commands_before(guide, "## Share a machine") :]
+        del guide.remaining[: commands_before(guide, "## 4. Compare the responses")]
+        migration.guide = guide
+        migration.compare(admin_status=401)
 
         migration.assert_same(401, "/admin/users", "-u ann:wrong")
         migration.assert_same(200, "/admin/users", "-u ann:sesame")
