@@ -119,16 +119,15 @@ def connect_to_a_gateway(guide: Guide, operator: Operator, engine: Engine) -> No
     operator.run(guide.next("smartgw invite host"))
     start_agent = guide.next("--name smartgw-agent")
     operator.run(start_agent)
-    operator.run(guide.next("--name shop-1"))
+    start_shop = guide.next("--name shop-1")
+    operator.run(start_shop)
     operator.repeat(guide.next("docker logs"), "https://shop.apps.example.com/")
     request = guide.next("curl")
     operator.repeat(request, page_of(engine, "shop-1"))
 
-    operator.run(guide.next("--name shop-2"))
-    hosts = guide.next("smartgw hosts")
-    wait_until(lambda: re.search(r"shop-2 +healthy", operator.run(hosts)))
-    operator.run(guide.next("docker stop"))
-    operator.run(guide.next("docker rm"))
+    operator.run(replace(start_shop, line=start_shop.line.replace("shop-1", "shop-2")))
+    wait_until(lambda: re.search(r"shop-2 +healthy", operator.type("gw-1", "smartgw hosts")))
+    operator.type("docker-1", "docker stop shop-1 && docker rm shop-1")
     assert page_of(engine, "shop-2") in operator.run(request)
 
     # A replacement agent needs no new token, and reaches containers on other networks too.

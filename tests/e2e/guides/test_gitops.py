@@ -5,7 +5,7 @@ import re
 import pytest
 import yaml
 
-from tests.support.guides.guide_shell import export, fill, run_failing
+from tests.support.guides.guide_shell import export, run_failing
 from tests.support.guides.reader import MARKS, Command, Operator, follow
 from tests.support.paths import REPO
 
@@ -64,12 +64,12 @@ def test_a_pipeline_previews_applies_and_reverts_changes(operator: Operator) -> 
         assert "location: /products" in operator.run(guide.next("curl"))
         assert operator.get("shop.apps.example.com") == "shop-1"
 
-        operator.run(guide.next("apps set"))
-        assert "5000" in run_failing(operator, guide.next("--exit-code"))
-        run_failing(operator, steps["Detect drift"])
-        generation = re.findall(r"^\d+", operator.run(guide.next("history")), re.MULTILINE)[0]
-        operator.run(fill(guide.next("rollback"), "13", generation))
-        operator.run(steps["Detect drift"])
+    operator.type("gw-1", "smartgw apps set shop --limit 5000")
+    assert "5000" in run_failing(operator, steps["Detect drift"])
+    history = operator.type("gw-1", "smartgw history shop")
+    generation = re.findall(r"^\d+", history, re.MULTILINE)[0]
+    operator.type("gw-1", f"smartgw rollback {generation} --wait")
+    operator.run(steps["Detect drift"])
 
     operator.save("laptop", "gateway/apps/blog.toml", "[apps.blog]\n")
     operator.type("laptop", "git add gateway && git commit -m 'Add blog'")

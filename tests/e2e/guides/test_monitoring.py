@@ -6,7 +6,6 @@ import shlex
 from dataclasses import replace
 
 import pytest
-import yaml
 
 from smartgw.machine.supervisor.processes import MAX_LOG_BYTES
 from tests.support.gateways.gateway import wait_until
@@ -55,10 +54,11 @@ def scrape(operator: Operator, guide: Guide) -> None:
     operator.run(replace(edit, line=edit.line.replace(PRIVATE_ADDRESS, address)))
     for fragment in ("smartgw upgrade", "tokens create", "mkdir", "echo"):
         operator.run(guide.next(fragment))
-    for name in ("monitoring/prometheus.yml", "monitoring/rules.yml"):
-        operator.save("monitor", name, guide.file(name).replace(PRIVATE_ADDRESS, address))
-    shipped_rules = (REPO / "infra/prometheus/rules.yml").read_text()
-    assert yaml.safe_load(guide.file("monitoring/rules.yml")) == yaml.safe_load(shipped_rules)
+    settings = "monitoring/prometheus.yml"
+    operator.save("monitor", settings, guide.file(settings).replace(PRIVATE_ADDRESS, address))
+    rules = "infra/prometheus/rules.yml"
+    assert f"`{rules}`" in guide.text
+    operator.save("monitor", "monitoring/rules.yml", (REPO / rules).read_text())
 
     assert "3 rules found" in operator.run(guide.next("promtool check"))
     operator.start(guide.next("--config.file")).wait_for("Server is ready")

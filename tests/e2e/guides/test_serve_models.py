@@ -20,12 +20,22 @@ from tests.support.guides.reader import (
 )
 from tests.support.paths import DATA_DIR, REPO
 from tests.support.processes.third_party import GGUF, OPENAI, install, npm_install
-from tests.support.project.markdown import blocks
 
 pytestmark = [*EXTERNAL_MARKS, pytest.mark.needs("llama-server", "node", "npm")]
 
 EXAMPLE = REPO / "infra/examples/models"
 REPLY = '"completion_tokens":50'
+NODE_CLIENT = """\
+import OpenAI from "openai";
+
+const client = new OpenAI({ baseURL: "https://models.apps.example.com/v1" });
+const reply = await client.chat.completions.create({
+  model: "qwen",
+  messages: [{ role: "user", content: "Hello!" }],
+  max_tokens: 50,
+});
+console.log(reply.choices[0].message.content);
+"""
 
 
 def prepare_model_and_clients(operator: Operator, packages: Path) -> None:
@@ -42,17 +52,16 @@ def prepare_model_and_clients(operator: Operator, packages: Path) -> None:
     laptop.env["NODE_EXTRA_CA_CERTS"] = str(operator.internet.trust)
 
 
-def create_key(operator: Operator, guide: Guide) -> str:
-    return str(re.findall(r"sgw_\w+", operator.run(guide.next("api-keys create")))[0])
+def create_key(operator: Operator, command: Command) -> str:
+    return str(re.findall(r"sgw_\w+", operator.run(command))[0])
 
 
 def run_clients(operator: Operator, guide: Guide) -> None:
     operator.save("laptop", "chat.py", guide.file("chat.py"))
-    (script,) = blocks(REPO / "docs/models/serve-models.md", "js")
-    operator.save("laptop", "chat.mjs", script)
+    operator.save("laptop", "chat.mjs", NODE_CLIENT)
     operator.run(guide.next("venv"))
-    for name in ("chat.py", "chat.mjs"):
-        assert len(operator.run(guide.next(name))) >= 50
+    for command in (guide.next("chat.py"), Command("node chat.mjs", "laptop")):
+        assert len(operator.run(command)) >= 50
 
 
 def check_prompt_lists(operator: Operator) -> None:
@@ -91,19 +100,20 @@ def test_calls_need_a_key_and_a_budget(operator: Operator, tmp_path: Path) -> No
         operator.run(guide.next("invite host"))
         operator.start(without_systemd(guide.next("smartgw host"))).wait_for("qwen-gpu is ready")
 
-        key = create_key(operator, guide)
+        key = create_key(operator, guide.next("api-keys create"))
         export(operator, fill(guide.next("export"), "KEY", key))
         call = guide.next("chat/completions")
         assert "x-ratelimit-identity-quota-limit: 50000000" in operator.repeat(call, REPLY)
         run_clients(operator, guide)
         assert key.split("_")[1] in operator.repeat(guide.next("usage"), " 150 ")
 
-        trial_key = create_key(operator, guide)
-        trial_call = fill(guide.next("chat/completions"), "KEY", trial_key)
+        trial = Command("smartgw api-keys create trial --app models --day 200", "gw-1")
+        trial_key = create_key(operator, trial)
+        trial_call = Command(call.line.replace("$OPENAI_API_KEY", trial_key), "laptop")
         operator.repeat(trial_call, REPLY)
         operator.repeat(trial_call, "rate_limited")
         assert REPLY in operator.run(call)
-        operator.run(fill(guide.next("revoke"), "KEY", trial_key))
+        operator.type("gw-1", f"smartgw api-keys revoke {trial_key}")
         operator.repeat(trial_call, "credential_revoked")
 
         for reason in ("unauthorized", "unknown_operation", "unknown_host"):

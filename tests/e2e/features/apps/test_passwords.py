@@ -16,7 +16,6 @@ from tests.support.apps.upstreams import Upstream, serve
 from tests.support.cli.stdin import piped
 from tests.support.clusters.federation import Federation
 from tests.support.gateways.gateway import BROWSER_DOMAIN, Gateway, wait_until
-from tests.support.guides.reader import documented_commands
 from tests.support.guides.walkthroughs import read
 from tests.support.hosts.container_agent import container, scripted_agent
 
@@ -71,15 +70,18 @@ def test_the_documented_commands_manage_who_gets_in(clusters: Federation, cli: C
         expect("", 401)
         expect("anna:wrong", 401)
 
-        commands = documented_commands(read("routing/policies.md"))
-        attach, add, remove = (next(commands).line.removeprefix("smartgw ") for _ in range(3))
+        attach = "apps set shop --policy user:anna"
+        add = "policies set shop --user bo"
+        page = read("access/private-apps.md")
+        assert f"smartgw {attach}" in page
+        assert f"smartgw {add}" in page
         assert "passwords are unchanged" in cli(attach)
         assert "Who can sign in: anna, bo" in cli(add, "first\n")
         expect("bo:first", 200)
         assert "Changed the password of bo" in cli(add, "second\n")
         expect("bo:first", 401)
         expect("anna:sésame: 1", 200)
-        cli(remove)
+        cli("policies set shop --remove-user anna")
         expect("anna:sésame: 1", 401)
         assert "has no user anna" in cli(attach, "again\n", code=1)
         assert "nobody could sign in" in cli("policies set shop --remove-user bo", code=1)
