@@ -114,6 +114,9 @@ class AppStatuses:
         self._routing: dict[str, _Routing] = {}
         self._dependents: dict[str, set[str]] = {}
         self._stale: set[str] = set()
+        self._urgent: set[str] = set()
+        """The stale apps that have changed since the start. Outages are dated by their evaluation,
+        so they do not wait for the first pass over all apps."""
         self._failing: dict[str, Status] = {}
         self._clusters: object = None
         self._has_quorum = True
@@ -139,6 +142,8 @@ class AppStatuses:
         """Apply a change of the shared state."""
         self._enrolled.apply(state, diff)
         self._stale |= changed_apps(diff)
+        if not self._has_checked_all and len(changed_apps(diff)) <= _MAX_INLINE_UPDATES:
+            self._urgent |= changed_apps(diff)
         if former := diff.of(REASSIGNED):
             self._context.monitor.history.forget_apps(former)
         for app_id in former:
@@ -169,6 +174,8 @@ class AppStatuses:
 
     def _hosts_changed(self, name: str) -> None:
         self.invalidate(name)
+        if not self._has_checked_all and name in self._statuses:
+            self._urgent.add(name)
         for listener in self.on_hosts:
             listener(name)
 
@@ -299,7 +306,7 @@ class AppStatuses:
         # Callers evaluate the apps that they ask about, so the hosts must be current even while
         # the other apps wait for the start to end, or for their turn.
         while startup.is_starting():
-            await self._read_upstreams()
+            await self._update_urgent()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(_REFRESH_SECONDS):
                     await startup.after_start()
@@ -325,7 +332,7 @@ class AppStatuses:
         self._stale.update(self._failing, self._outcomes.failing)
         async for app_id in slices.sliced(list(self._stale)):
             if time.monotonic() >= self._upstreams_due:
-                await self._read_upstreams()
+                await self._update_urgent()
             state = context.state
             if (app := get_app(state, app_id)) is not None and not self._load_routing(app):
                 document = effective_rules(state, app_id)
@@ -363,6 +370,11 @@ class AppStatuses:
         await self._upstreams.refresh(has_urls=bool(self._dependents))
         self._upstreams_due = time.monotonic() + _REFRESH_SECONDS
 
+    async def _update_urgent(self) -> None:
+        await self._read_upstreams()
+        async for app_id in slices.sliced(list(self._urgent)):
+            self._update(app_id)
+
     def _find_lost_apps(self) -> None:
         """Update `lost`, and then the advice for those apps if their target has changed."""
         read_only = defaultdict[str, dict[str, tuple[str, ...]]](dict)
@@ -386,6 +398,7 @@ class AppStatuses:
                 self._update(app_id)
 
     def _update(self, app_id: str) -> None:
+        self._urgent.discard(app_id)
         served_before = self._serving.get(app_id)
         before = self._statuses.get(app_id)
         after = None

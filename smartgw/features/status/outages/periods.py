@@ -61,11 +61,16 @@ class StatusPeriods:
 
     Args:
         interrupted: The periods that lasted until the previous process ended.
+
+    Attributes:
+        undecided: Those of them that are still stored as ongoing, because their subject has no
+            status yet.
     """
 
     def __init__(self, now: float, interrupted: Iterable[Outage] = ()) -> None:
         self._started = now
         self._interrupted = {(item.app_id, item.name): item for item in interrupted}
+        self.undecided = dict(self._interrupted)
         self._ongoing: dict[str, dict[str, _Tracked]] = {}
         """By app, and then by hostname."""
         self._changed: dict[_Tracked, None] = {}
@@ -101,6 +106,12 @@ class StatusPeriods:
             )
             was_up = _has_led_here(before) if hostname else has_worked(before)
             self._begin(outage, is_starting=tracked is None and not was_up)
+        self.end_undecided(subject)
+
+    def end_undecided(self, subject: Subject) -> None:
+        """Store that an interrupted period has ended with the previous process."""
+        if (outage := self.undecided.pop(subject, None)) is not None:
+            self._changed[_Tracked(outage, is_provisional=False, is_stored=True)] = None
 
     def is_down(self, app_id: str) -> bool:
         return "" in self._ongoing.get(app_id, ())
@@ -110,6 +121,7 @@ class StatusPeriods:
         for tracked in list(self._ongoing.get(app_id, {}).values()):
             self._end(tracked, now)
         self._interrupted.pop((app_id, ""), None)
+        self.end_undecided((app_id, ""))
 
     def changes(self, now: float, failed_at: Callable[[str], float]) -> Iterator[Outage]:
         """Yield the periods to store.
@@ -119,6 +131,8 @@ class StatusPeriods:
         """
         if now > self._started + _RESUME_SECONDS:
             self._interrupted = {}
+            for subject in list(self.undecided):
+                self.end_undecided(subject)
         for tracked in list(self._changed):
             outage = tracked.outage
             tracked.is_stored |= _matters(tracked, now, failed_at(outage.app_id))
@@ -134,6 +148,7 @@ class StatusPeriods:
         earlier = self._interrupted.get(subject)
         if earlier is not None and _continues(earlier, outage, is_starting=is_starting):
             del self._interrupted[subject]
+            self.undecided.pop(subject, None)
             tracked.is_stored = True
             tracked.outage = earlier._replace(end=None, state=worse(earlier.state, outage.state))
         self._ongoing.setdefault(app_id, {})[hostname] = tracked

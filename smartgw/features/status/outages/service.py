@@ -9,13 +9,14 @@ from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
+from itertools import chain, islice
 from typing import Final
 
 from smartgw.base import slices
 from smartgw.control.context import Context
 from smartgw.control.live_status import Status, Transition
 from smartgw.features.apps.queries import REASSIGNED
-from smartgw.features.apps.records import app_key
+from smartgw.features.apps.records import App, app_key
 from smartgw.features.status.outages import evidence
 from smartgw.features.status.outages.downtime import (
     Downtimes,
@@ -47,6 +48,7 @@ from smartgw.features.status.outages.store import (
 )
 from smartgw.features.tenants.former import Deletions
 from smartgw.state.config_state import ConfigState, StateDiff
+from smartgw.state.lookups import BY_TENANT
 from smartgw.telemetry.app_outcomes import Outcomes
 from smartgw.telemetry.readiness import ACCEPTING
 from smartgw.telemetry.traffic_counts import TrafficCounts
@@ -67,6 +69,10 @@ _COUNTS_SECONDS: Final = 10.0
 _MAX_UNCOUNTED: Final = 30
 _REOPEN_SECONDS: Final = 5.0
 _READ_SECONDS: Final = 1.2
+_MAX_EVALUATED: Final = 20
+"""How many statuses a query evaluates ahead of their turn."""
+_UNDECIDED_REASONS: Final = frozenset(("rules_loading", "hosts_unknown"))
+"""These statuses do not say whether an outage has ended."""
 _CLOSE_SECONDS: Final = 2.0
 _STORE_ERRORS: Final = (sqlite3.Error, OSError, ValueError, TypeError, LookupError)
 
@@ -144,6 +150,8 @@ class OutageRecording:
         """Return this gateway's records, or None if it cannot read them now."""
         if self._periods is None:
             return None
+        if self._context.shared.known:
+            self._evaluate(self._periods, selection)
         try:
             async with asyncio.timeout(_READ_SECONDS):
                 await self._store_latest()
@@ -153,6 +161,21 @@ class OutageRecording:
             return None
         outages = list(map(self._latest_downtime, history.outages))
         return history.model_copy(update={"outages": outages})
+
+    def _evaluate(self, periods: StatusPeriods, selection: Selection) -> None:
+        """Bring a selection's periods up to date, which the first pass over all apps may delay."""
+        context = self._context
+        statuses = context.extensions.statuses
+        undecided = (key for key, item in periods.undecided.items() if _concerns(selection, item))
+        apps = ((app_id, "") for app_id in _named_apps(selection, context.state))
+        for app_id, hostname in list(islice(chain(undecided, apps), _MAX_EVALUATED)):
+            # A status that has changed arrives in `on_transition`.
+            is_gone = context.apps.tenant(app_id) is None
+            if is_gone or (hostname and statuses.hostname(hostname, app_id) is None):
+                periods.end_undecided((app_id, hostname))
+            elif not hostname:
+                statuses.app(app_id)
+        self._add(*periods.changes(time.time(), self._counter.failed_at))
 
     async def _store_latest(self) -> None:
         """Store the counts, and the end of the downtime before a start, ahead of their time."""
@@ -229,6 +252,9 @@ class OutageRecording:
         now = time.time()
         if (tenant := apps.tenant(app_id)) is None:
             self._forget(periods, app_id)
+            periods.end_undecided(subject)
+            return
+        if subject in periods.undecided and after and after.reason in _UNDECIDED_REASONS:
             return
         if after is not None and not hostname:
             if self._ran_for(app_id) != tenant and self._is_past_setup(app_id, after):
@@ -485,3 +511,17 @@ class OutageRecording:
 
     async def _in_thread[T](self, work: Callable[[], T]) -> T:
         return await asyncio.get_running_loop().run_in_executor(self._thread, work)
+
+
+def _concerns(selection: Selection, outage: Outage) -> bool:
+    is_own = selection.tenants is None or outage.tenant in selection.tenants
+    return is_own and selection.app_id in ("", outage.app_id)
+
+
+def _named_apps(selection: Selection, state: ConfigState) -> Iterator[str]:
+    """Yield the selected app, or the apps of the selected tenants."""
+    if selection.app_id:
+        yield selection.app_id
+        return
+    for tenant in selection.tenants or ():
+        yield from (app.app_id for app in state.find(App, BY_TENANT, tenant))

@@ -119,7 +119,8 @@ class Previous:
     """What the previous process left.
 
     Attributes:
-        interrupted: The outages that were ongoing. They now end at `last_alive`.
+        interrupted: The outages that were ongoing, with `last_alive` as their end. Those of apps
+            and hostnames stay open in the file, because they may have continued.
         apps: The tenant of each app that is past its setup, and since when.
     """
 
@@ -149,7 +150,7 @@ class OutageStore:
         self._recorded_since = 0.0
 
     def open(self, gateway: str, now: float) -> Previous:
-        """Open or create the history, and end the outages that the previous process left open."""
+        """Open or create the history, and end the downtimes that the last process left open."""
         last_alive = now
         self.close()
         if self._path is not None:
@@ -174,7 +175,7 @@ class OutageStore:
                 item._replace(end=max(item.start, last_alive))
                 for item in map(Outage._make, ongoing)
             ]
-            self._put(interrupted)
+            self._put(item for item in interrupted if not item.app_id)
             self._note({"ending": Ending.CRASHED.value})
         self._recorded_since = float(notes["recorded_since"])
         events = database.execute("SELECT event FROM events ORDER BY number")

@@ -127,7 +127,13 @@ def test_a_period_continues_across_a_restart() -> None:
     story = Story(outage(500, 900, failed=7)).stays(status("no_hosts", "pending"), 5)
     assert list(story.stays(LIVE, 5).stored.values()) == [outage(500, 1005, failed=7)]
     story = Story(outage(500, 900)).stays(LIVE, 5).stays(status("no_hosts"), 15)
-    assert story.summary == [(1005, None, "no_hosts")]
+    assert story.summary == [(500, 900, "no_hosts"), (1005, None, "no_hosts")]
+
+
+def test_an_interrupted_period_whose_subject_never_gets_a_status_ends_at_last() -> None:
+    story = Story(outage(500, 900, "gone")).stays(LIVE, 300)
+    assert story.summary == []
+    assert story.stays(LIVE, 400).summary == [(500, 900, "no_hosts")]
 
 
 def test_an_app_that_works_is_not_counted() -> None:
