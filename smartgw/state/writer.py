@@ -32,6 +32,8 @@ RESTART_SECONDS: Final = 3.0
 """How long it takes to watch the bucket again after NATS has restarted, as to open its port."""
 _MAX_CONCURRENT_WRITES: Final = 32
 """The limit on concurrent writes, so that response times do not include a long queue."""
+_MAX_CONCURRENT_READS: Final = 128
+"""The limit on concurrent reads of past writes, whose responses all fit in the client's queue."""
 CONFLICT_RETRY_DELAY: Final = 0.02
 """Seconds to let a concurrent write to the same key complete before retrying."""
 CONFIRMATION_POLLS: Final = 20
@@ -76,6 +78,7 @@ class BucketWriter:
         self._view = view
         self._kv = KeyValue(requests, bucket, timeout=RESPONSE_TIMEOUT)
         self._send_slots = asyncio.Semaphore(_MAX_CONCURRENT_WRITES)
+        self._read_slots = asyncio.Semaphore(_MAX_CONCURRENT_READS)
         self.writes = 0
 
     async def _send(
@@ -249,7 +252,7 @@ class BucketWriter:
         """See `StateStore.past_write`."""
         subject, request = jetstream.past_write_request(self._name, revision, key)
         try:
-            async with self._send_slots:
+            async with self._read_slots:
                 return jetstream.parse_past_write(self._name, await self._kv.call(subject, request))
         except (NatsUnavailable, JetStreamError) as error:
             if isinstance(error, JetStreamError) and error.code == jetstream.NO_MESSAGE:

@@ -11,8 +11,8 @@ from typing import Any, Final
 from smartgw.control.health.changes import ReportedChange
 from smartgw.features.apps.queries import apps_of_keys
 from smartgw.features.changes.history import (
+    LOAD_BATCH_SIZE,
     MAX_CHANGES,
-    READ_BATCH_SIZE,
     ChangeLog,
     Content,
     annotated,
@@ -56,10 +56,10 @@ async def earlier_changes(
         return is_unknown and log.horizon(write.by.owners.only_tenants) < write.time < started
 
     revision, changes, scanned = durable.state.revision, list[ReportedChange](), 0
-    for _ in range(_MAX_SCANNED_REVISIONS // READ_BATCH_SIZE):
+    for _ in range(_MAX_SCANNED_REVISIONS // LOAD_BATCH_SIZE):
         if revision < 1 or scanned >= MAX_CHANGES:
             break
-        batch = range(revision, max(0, revision - READ_BATCH_SIZE), -1)
+        batch = range(revision, max(0, revision - LOAD_BATCH_SIZE), -1)
         writes = [*filter(None, await asyncio.gather(*map(durable.past_write, batch)))]
         scanned += sum(write.by is not None for write in writes)
         found = (_reconstruct(durable, write) for write in filter(is_missing, writes))

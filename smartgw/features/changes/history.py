@@ -48,6 +48,9 @@ _FAIR_SHARE: Final = MAX_RETAINED_BYTES // 10
 _REVERSIBLE: Final = frozenset(DESCRIBED_KINDS)
 READ_BATCH_SIZE: Final = 16
 """Maximum number of concurrent history reads, which share a connection with writes."""
+LOAD_BATCH_SIZE: Final = 100
+"""The same for loading the history. After a start, each batch waits for several slices of the
+background work, so the number of batches decides how long that takes."""
 
 Content = Record | bytes | None
 """A record, a complete rules document, or None if the record does not exist."""

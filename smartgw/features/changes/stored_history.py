@@ -16,7 +16,7 @@ from pydantic import ValidationError
 
 from smartgw.control.health.changes import ReportedChange
 from smartgw.features.changes.earlier_history import earlier_changes
-from smartgw.features.changes.history import MAX_CHANGES, READ_BATCH_SIZE, ChangeLog
+from smartgw.features.changes.history import LOAD_BATCH_SIZE, MAX_CHANGES, ChangeLog
 from smartgw.settings.sections.state import StateConfig
 from smartgw.state import jetstream
 from smartgw.state.buckets import BucketKind
@@ -152,8 +152,8 @@ class StoredHistory:
             self._fetched &= {*keys}
             self._fetched.update(filter(self._has, keys))
             unknown = sorted({*keys} - self._fetched)
-            for start in range(0, len(unknown), READ_BATCH_SIZE):
-                batch = unknown[start : start + READ_BATCH_SIZE]
+            for start in range(0, len(unknown), LOAD_BATCH_SIZE):
+                batch = unknown[start : start + LOAD_BATCH_SIZE]
                 for entry in filter(None, await asyncio.gather(*map(bucket.get, batch))):
                     self._fetched.add(entry.key)
                     value = entry.value or b""

@@ -13,7 +13,9 @@ from smartgw.state.buckets import BucketKind
 from smartgw.state.keyvalue import KeyValue
 from tests.support.api import issuer
 from tests.support.in_process.gateway import in_process_gateway
+from tests.support.in_process.local_plane import until
 from tests.support.processes.servers import Nats
+from tests.support.samples.customers import add_customers
 
 ACME = issuer.token(sub="anna", tenants=["acme"], exp=1 << 34)
 HASHES = [hash_password(b"password", bytes([number]) * 16) for number in range(2)]
@@ -249,6 +251,28 @@ async def test_a_change_is_listed_if_its_gateway_crashed_before_storing_it(nats)
     async with in_process_gateway({}, server=nats) as gateway:
         assert told(await rows(gateway, token=ACME)) == before
         assert before[-1] == ("Retired app notes", "applied", "Resume app notes")
+
+
+async def test_the_history_loads_in_few_round_trips_that_hold_up_no_change(monkeypatch):
+    may_read, waiting, call = asyncio.Event(), [], KeyValue.call
+
+    async def held_call(bucket, subject, payload=b"", *args, **options):
+        if ".MSG.GET." in subject and b"next_by_subj" not in payload:
+            waiting.append(payload)
+            await may_read.wait()
+        return await call(bucket, subject, payload, *args, **options)
+
+    async with in_process_gateway({}) as gateway:
+        await gateway.ok("PUT apps/notes", {})
+        await add_customers(gateway, range(30))  # 180 writes without an author
+        monkeypatch.setattr(KeyValue, "call", held_call)
+        monkeypatch.setattr("smartgw.features.changes.stored_history._LOAD_TIMEOUT", 0.0)
+        assert not (await gateway.ok("GET changes"))["complete"]
+        await until(lambda: len(waiting) >= 100)
+        await gateway.ok("PATCH apps/notes", {"state": "retired"})
+        may_read.set()
+        summaries = [row["summary"] for row in await rows(gateway)]
+        assert summaries == ["Created app notes", "Retired app notes"]
 
 
 async def test_a_kept_edit_hides_password_hashes_from_readers():
