@@ -254,6 +254,7 @@ class CertificateList(TypedDict):
     found: int
     age_seconds: float
     certificates: list[CertificateResource]
+    complete: bool
     automatic: bool
     accounts: dict[str, str]
     roots: dict[str, str]

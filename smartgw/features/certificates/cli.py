@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from smartgw.base.documents import load_toml
 from smartgw.base.hostnames import canonical_hostname
-from smartgw.client.client import LONG_TIMEOUT, ApiClient, action, connect, segment
+from smartgw.client.client import LONG_TIMEOUT, ApiClient, action, connect, print_list, segment
 from smartgw.client.edits import edited_list, remove_option
 from smartgw.client.errors import CommandError
 from smartgw.client.files import read_file
@@ -41,6 +41,18 @@ examples:
 _ROOT_SECONDS: Final = 20.0
 _ROOT_POLL_SECONDS: Final = 0.25
 _PATH: Final = "/api/v3/certificates"
+
+
+def _list(args: argparse.Namespace) -> int:
+    pages = list(connect(args).pages("/api/v3/certificates"))
+    items = [item for page in pages for item in page["certificates"]]
+    is_complete = all(page.get("complete", True) for page in pages)  # 0.2.0 does not say
+    lines = [*_CERTIFICATES.table(items)] if items or is_complete else []
+    if not is_complete:
+        lines.append("some certificates may be missing, because this gateway is still reading them")
+    age = pages[-1]["age_seconds"]
+    result = {"certificates": items, "complete": is_complete, "age_seconds": age}
+    return print_list(args, result, lines)
 
 
 def _renew(args: argparse.Namespace) -> int:
@@ -232,7 +244,7 @@ _CERTIFICATES: Final[Resource[CertificateResource]] = Resource(
 COMMAND = Command(
     epilog=EXAMPLES,
     actions={
-        "list": _CERTIFICATES.list_action(),
+        "list": action("list certificates", run=_list),
         "show": _CERTIFICATES.show_action("show a certificate and its renewal", _detail_lines),
         "renew": action("order a new certificate now", _CERTIFICATES.name, run=_renew),
         "upload": action(

@@ -189,6 +189,7 @@ class OrderScheduler:
         self._backlog = Backlog(
             self._wake.set, ANNOUNCE_DELAY_SECONDS if inventory.bucket.position[1] else 0.0
         )
+        self._has_caught_up = False
         self._pending: dict[str, PendingOrder] = {}
         self._tenant_uploads: set[str] = set()
         self._notified: dict[str, object] = {}
@@ -204,6 +205,11 @@ class OrderScheduler:
     def is_planning(self) -> bool:
         """Whether the inventory may still lack the certificates for recent changes."""
         return bool(self._backlog)
+
+    @property
+    def knows_all(self) -> bool:
+        """Whether the inventory has every certificate that is stored or needed."""
+        return self._has_caught_up and not self.is_planning
 
     def start(self) -> None:
         """Start ordering certificates."""
@@ -425,7 +431,6 @@ class OrderScheduler:
 
     async def _run(self) -> None:
         bucket = self._inventory.bucket
-        caught_up = False
         previous = time.time()
         while True:
             self._wake.clear()
@@ -437,8 +442,8 @@ class OrderScheduler:
             wait = RECHECK_SECONDS
             # Wait only for the initial backlog. Otherwise, a tenant could block all orders by
             # writing continuously.
-            caught_up = caught_up or (bucket.loaded and not self._backlog)
-            current = caught_up and bucket.loaded and not bucket.fault
+            self._has_caught_up |= bucket.loaded and not self._backlog
+            current = self._has_caught_up and bucket.loaded and not bucket.fault
             if current and now >= self._runner.last_pause(PLATFORM).until:
                 self._register_accounts()
                 self._start_due(now)

@@ -193,6 +193,11 @@ class CertificateList(StoredPage):
 
     certificates: list[CertificateResource]
     found: int = Field(examples=[1], description="The number of matches on all pages.")
+    complete: bool = Field(
+        examples=[True],
+        description="False while this gateway is still reading the certificates, as after a start. "
+        "Some may then be missing from the list.",
+    )
     automatic: bool = Field(description="Whether a CA is configured.")
     accounts: dict[str, str] = Field(
         description=(

@@ -92,6 +92,7 @@ class CertificateReads(Endpoints, tag="certificates"):
         root_of = query.root_of and parameter(canonical_pattern, query.root_of, "root_of")
         orders = self._access.service()
         body = {
+            "complete": orders is None or query.renew is False or orders.scheduler.knows_all,
             "automatic": orders is not None,
             "accounts": {},
             "roots": {},

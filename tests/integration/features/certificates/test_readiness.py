@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from smartgw.app import SmartGateway
+from smartgw.base import startup
 from smartgw.features.certificates import bucket as bucket_module
 from smartgw.features.certificates.bucket import RecordBucket
 from smartgw.features.certificates.bucket_file import RecordCache
@@ -18,7 +19,7 @@ from smartgw.settings.model import settings_model
 from smartgw.state import comparison, jetstream, watcher
 from smartgw_hosts import keyfile
 from smartgw_hosts.nats_client.client import NatsClient
-from tests.support.in_process.gateway import BASE_DOMAIN, in_process_gateway
+from tests.support.in_process.gateway import BASE_DOMAIN, gateway_with_https, in_process_gateway
 from tests.support.in_process.workers import TaskLauncher
 from tests.support.processes.servers import Nats, free_port
 from tests.support.state.state_stores import until
@@ -152,3 +153,21 @@ async def test_a_restart_reads_the_bucket_only_if_the_copy_differs(
             assert not bucket.records.has_unverified_values()
             entry = bucket.records.get("other.30")
             assert entry is None if fault == "purged record" else entry.value == b"value"
+
+
+async def test_a_list_says_whether_certificates_may_be_missing(tmp_path, capsys):
+    name, line = "www.example.org", "GET certificates?sort=not_after&app=shop"
+    async with gateway_with_https(tmp_path) as gateway:
+        scheduler = certificates_of(gateway.core).service.scheduler
+        await until(lambda: scheduler.knows_all)
+        with startup.starting():
+            await gateway.ok("PUT apps/shop", {"hostnames": [name]})
+            listed = await gateway.ok(line)
+            assert (listed["certificates"], listed["complete"]) == ([], False)
+            assert (await gateway.ok("GET certificates?renew=false"))["complete"]
+            assert await gateway.run("certs") == 0
+            assert "may be missing" in capsys.readouterr().out
+        await until(lambda: scheduler.knows_all)
+        listed = await gateway.ok(line)
+        assert [row["name"] for row in listed["certificates"]] == [name]
+        assert listed["complete"]

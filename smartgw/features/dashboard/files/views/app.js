@@ -61,7 +61,8 @@ async function loadConfiguration(params) {
   if (cached?.params === params && Date.now() - cached.loadedAt < CONFIGURATION_MAX_AGE_MS)
     return cached.data;
   const data = await fetchConfiguration(params.app);
-  cachedConfiguration = { params, loadedAt: Date.now(), data };
+  const isPartial = data.certificates?.complete === false;
+  cachedConfiguration = isPartial ? null : { params, loadedAt: Date.now(), data };
   return data;
 }
 
@@ -205,7 +206,7 @@ export default {
       <div class="two-columns">
         ${detailsCard(app, record)}
         ${record?.catalog ? nothing : routesCard(app.app_id, app.state ? routes?.routes : [])}
-        ${domainsCard(app.app_id, domains?.domains)} ${certificatesCard(certificates?.certificates)}
+        ${domainsCard(app.app_id, domains?.domains)} ${certificatesCard(certificates)}
         ${keysCard(app.app_id, keys?.keys)}
         ${record?.protocol === "llm" ? usageCard(app.app_id, usage?.usage) : nothing}
       </div>`,

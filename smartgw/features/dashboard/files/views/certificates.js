@@ -2,8 +2,19 @@
 import { get } from "../core/api.js";
 import { href } from "../core/router.js";
 import { isOperator } from "../core/session.js";
-import { button, emptyState, html, listQuery, page, selectFilter, table } from "../ui/index.js";
+import {
+  button,
+  emptyState,
+  html,
+  listQuery,
+  nothing,
+  notice,
+  page,
+  selectFilter,
+  table,
+} from "../ui/index.js";
 import { certificateColumns, uploadButton } from "./certificates/shared.js";
+import { CERTIFICATES_UNREAD } from "./shared/common.js";
 
 function notConfigured() {
   return emptyState({
@@ -39,7 +50,8 @@ const STATES = {
  * @param {string | undefined} state
  */
 function certificateTable(list, state) {
-  const empty = list.automatic ? noCertificates() : notConfigured();
+  const none = list.automatic ? noCertificates() : notConfigured();
+  const empty = state ? "No certificates match the filter" : none;
   return table({
     label: "Certificates",
     columns: certificateColumns({ withApp: true }),
@@ -50,7 +62,7 @@ function certificateTable(list, state) {
     search: "Search by hostname or app",
     byTenant: true,
     toolbar: selectFilter("state", "Status", STATES),
-    empty: state ? "No certificates match the filter" : empty,
+    empty: list.complete === false ? "None has been read so far" : empty,
   });
 }
 
@@ -65,6 +77,7 @@ export default {
         subtitle: "Ordered automatically, uploaded, or loaded from files.",
         actions: list.automatic || isOperator() ? uploadButton() : undefined,
       },
-      certificateTable(list, query.state),
+      html`${list.complete === false ? notice("info", CERTIFICATES_UNREAD) : nothing}
+      ${certificateTable(list, query.state)}`,
     ),
 };

@@ -10,6 +10,7 @@ import {
   html,
   listQuery,
   nothing,
+  notice,
   page,
   selectFilter,
   table,
@@ -24,7 +25,7 @@ import {
   hasEnded,
   removeDomainButton,
 } from "./domains/actions.js";
-import { appLink, tenantColumn } from "./shared/common.js";
+import { appLink, CERTIFICATES_UNREAD, tenantColumn } from "./shared/common.js";
 
 const PREVIEW_ROWS = 20;
 const STATUSES = {
@@ -118,7 +119,8 @@ function domainTable(list, appId, query) {
  * @param {string} appId
  */
 function certificateCard(list, appId) {
-  if (!list?.certificates.length) return nothing;
+  const subtitle = list?.complete === false && CERTIFICATES_UNREAD;
+  if (!list?.certificates.length) return subtitle ? notice("info", subtitle) : nothing;
   const showAll = button({
     label: "Show all",
     small: true,
@@ -126,7 +128,7 @@ function certificateCard(list, appId) {
   });
   const actions = [list.next_cursor ? showAll : nothing, uploadButton({ small: true })];
   return card(
-    { title: "Certificates", actions },
+    { title: "Certificates", subtitle, actions },
     table({
       label: "Certificates",
       columns: certificateColumns({ withApp: false }),

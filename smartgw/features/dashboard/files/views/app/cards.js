@@ -4,6 +4,7 @@ import { href } from "../../core/router.js";
 import { html } from "../../ui/index.js";
 import { certificateStatus } from "../certificates/shared.js";
 import { domainHref, domainStatus } from "../domains/actions.js";
+import { CERTIFICATES_UNREAD } from "../shared/common.js";
 import { itemCard } from "../shared/item-card.js";
 
 /**
@@ -37,15 +38,21 @@ export function domainsCard(appId, domains) {
   });
 }
 
-/** @param {any[] | undefined} certificates */
-export function certificatesCard(certificates) {
-  const items = certificates?.map((certificate) => ({
+/** @param {{certificates: any[], complete: boolean} | null} list */
+export function certificatesCard(list) {
+  const items = list?.certificates.map((certificate) => ({
     name: certificate.name,
     note: certificate.not_after && `Expiry ${ago(certificate.not_after)}`,
     value: certificateStatus(certificate),
   }));
-  const empty = "This app has no certificates of its own.";
-  return itemCard({ title: "Certificates", target: href("certificates"), items, empty });
+  const isPartial = list?.complete === false;
+  return itemCard({
+    title: "Certificates",
+    subtitle: isPartial && Boolean(items?.length) && CERTIFICATES_UNREAD,
+    target: href("certificates"),
+    items,
+    empty: isPartial ? CERTIFICATES_UNREAD : "This app has no certificates of its own.",
+  });
 }
 
 /**

@@ -14,6 +14,8 @@ loadStyles(new URL("./status.css", import.meta.url));
 export const DEFAULT_TENANT = "default";
 /** Stands for something that `optional` could not load, which must not look like an empty list. */
 export const UNAVAILABLE = "This could not be loaded.";
+export const CERTIFICATES_UNREAD =
+  "Some certificates may be missing, because this gateway is still reading them.";
 
 /**
  * Resolves to null if the API responds with an error. A view must still show its problems while
