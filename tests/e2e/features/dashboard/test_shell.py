@@ -9,7 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from smartgw.state.quorum import TOO_FEW_SERVERS
 from tests.support.browsers.browser import Chromium
 from tests.support.browsers.dashboard import (
     DESKTOP_WIDTH,
@@ -21,6 +20,7 @@ from tests.support.browsers.dashboard import (
 from tests.support.gateways.gateway import Cluster, Gateway, wait_until
 from tests.support.gateways.tenant_gateways import run_platform
 from tests.support.hosts.tunnel_hosts import tunneled_host
+from tests.support.machines.installation import InstalledMachine
 from tests.support.processes.programs import run
 from tests.support.processes.servers import Nats
 from tests.support.state.state_stores import BUCKET
@@ -38,13 +38,14 @@ FAIL_LISTS = """{
     ? Response.json({ error: { message: "try again" } }, { status: 503 })
     : original(url, options);
 }"""
-ADD_PROBLEM = """{
+FAIL_CHOICES = """{
   const original = fetch;
+  const failing = /\\/(policies|discovery\\/clusters|budgets|models|sign-in)\\b/;
   globalThis.fetch = async (url, options) => {
+    if (failing.test(url)) return Response.json({ error: { message: "later" } }, { status: 503 });
     const response = await original(url, options);
-    if (!String(url).includes("/problems")) return response;
-    const body = await response.json();
-    return Response.json({ ...body, problems: [{ ...%s, since: new Date().toISOString() }] });
+    if (!String(url).includes("/certificates")) return response;
+    return Response.json({ ...(await response.json()), complete: false });
   };
 }"""
 ROW_COUNT = "document.querySelectorAll('main tbody tr').length"
@@ -335,25 +336,56 @@ async def test_an_unread_or_failed_list_does_not_look_empty(chromium: Chromium) 
 
 
 @pytest.mark.slow
+async def test_a_failed_read_does_not_look_like_nothing_to_choose(chromium: Chromium) -> None:
+    with run_platform() as platform:
+        plugins = [{"ip_filter": {"allow": ["10.0.0.0/8"]}}]
+        platform.call_ok("PUT", "policies/office", {"plugins": plugins})
+        platform.call_ok("PUT", "apps/guarded", {"policy": "office"})
+        platform.call_ok("PUT", "apps/llm", {"catalog": {"models": {}}, "callers": ["keys"]})
+        platform.call_ok("PUT", "apps/shop?wait=30", {})
+        platform.call_ok("POST", "keys", {"apps": ["shop"]})
+        expected = {
+            "apps/shop/connect": "The policies could not be loaded",
+            "apps/shop/settings": "The clusters could not be loaded",
+            "apps/llm": "This could not be loaded",
+            "keys": "The budgets could not be loaded",
+            "certificates": "Some certificates may be missing",
+            "apps/shop": "Some certificates may be missing",
+            "apps/shop/domains": "Some certificates may be missing",
+            "apps/guarded/settings": "This could not be loaded",
+        }
+        async with open_dashboard(chromium, platform.gateway) as dashboard:
+            for route, text in expected.items():
+                await dashboard.go(route)
+                assert text not in await dashboard.text("main"), route
+            await dashboard.page.evaluate(FAIL_CHOICES)
+            for route, text in expected.items():
+                await dashboard.go(route)
+                await dashboard.wait_text(text, "main")
+            await dashboard.click("Edit settings")
+            await dashboard.wait_text("The policies could not be loaded", "dialog[open]")
+            assert await dashboard.value("Policy") == "office"
+            await dashboard.click("Cancel")
+            await dashboard.click("Sign out")
+            await dashboard.wait_text("The other ways to sign in could not be loaded")
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(300)
 async def test_the_choices_in_an_outage_are_a_list_with_a_link_and_a_command(
-    shared: Cluster, chromium: Chromium
+    chromium: Chromium, tmp_path: Path
 ) -> None:
-    """The problem is added to the gateway's response, because a real one needs several machines."""
-    problem = {
-        "id": "changes_blocked",
-        "severity": "critical",
-        "message": TOO_FEW_SERVERS.why,
-        "effect": "",
-        "next_step": f"{TOO_FEW_SERVERS.next} Then run: smartgw gateways remove b",
-        "subject": {"kind": "nats", "name": "quorum"},
-        "gateways": [],
-        "count": 1,
-    }
-    async with open_dashboard(chromium, shared.gateways[0], route="hosts") as dashboard:
-        await dashboard.page.evaluate(ADD_PROBLEM % json.dumps(problem))
-        await dashboard.go("")
-        await dashboard.wait_text("Wait for the other servers", ".problem li")
-        assert "docs/" not in await dashboard.text(".problem")
-        assert await dashboard.text(".problem li code") == "smartgw gateways remove b"
-        await dashboard.click("the runbook")
-        await dashboard.wait_text("Too few machines are connected", ".prose")
+    with (
+        InstalledMachine(tmp_path, "a") as survivor,
+        InstalledMachine(tmp_path, "b", address="127.0.0.2") as lost,
+    ):
+        survivor.init()
+        lost.set_up("join", survivor.invite())
+        async with open_url(chromium, survivor.run("dashboard")[1].strip()) as dashboard:
+            await dashboard.wait_text("Overview", "h1")
+            lost.stop(signal.SIGKILL)
+            await dashboard.wait_text("smartgw gateways remove b", ".problem li code", timeout=90)
+            assert "Either wait for b to return" in await dashboard.text(".problem li")
+            assert "docs/" not in await dashboard.text(".problem")
+            await dashboard.click("the runbook")
+            await dashboard.wait_text("Too few machines are connected", ".prose")

@@ -14,7 +14,7 @@ from tests.support.samples.customers import Customer, add_customers, connect_hos
 CUSTOMERS = 30
 """More than a gateway evaluates ahead of their turn."""
 MAINTENANCE = {"plugins": [{"respond": {"body": "Back soon"}}]}
-LARGE_MAINTENANCE = {"plugins": [{"respond": {"body": "Back soon. " * 20}}]}
+LARGE_MAINTENANCE = {"plugins": [{"respond": {"body": "Back soon. " * 30}}]}
 PAUSED, RESUMED, DELETED, LARGE, UNSEEN = map(Customer, range(5))
 
 

@@ -181,7 +181,7 @@ export default {
       loadOutages(route, { app: appId }),
       loadConfiguration(route.params),
     ]);
-    const models = configuration.record?.catalog && (await loadModels(route));
+    const models = configuration.record?.catalog ? await loadModels(route) : undefined;
     return { app, problems, traffic, hosts, requests, outages, models, ...configuration };
   },
 
@@ -198,7 +198,7 @@ export default {
       ${problemList(relatedProblems(data))} ${coverageNote(app.coverage)}
       ${hosts.found ? nothing : hostList}
       ${stats([trafficStats(app.stats), app.hosts.total ? hostsStat(app) : nothing])}
-      ${data.models ? modelsCard(app.app_id, data.models) : nothing}
+      ${data.models === undefined ? nothing : modelsCard(app.app_id, data.models)}
       ${data.budgets === undefined ? nothing : budgetsCard(record, data.budgets)}
       <div class="page-heading"><h2>Traffic</h2>${rangePicker()}</div>
       ${trafficCharts(traffic)} ${hosts.found ? hostList : nothing} ${outagesCard(data.outages)}

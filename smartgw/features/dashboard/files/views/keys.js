@@ -18,6 +18,7 @@ import { createKey, keyName, requireKey, revokeKey, rotateKey } from "./keys/dia
 import { DEFAULT_TENANT, optional, tenantColumn } from "./shared/common.js";
 
 const MAX_APPS_SHOWN = 3;
+const NO_BALANCES = "The budgets could not be loaded, so an active key may have exhausted its own.";
 
 /** @param {string | null} moment */
 function isPast(moment) {
@@ -167,10 +168,10 @@ export default {
       optional(get("budgets", { app: appId, tenant })),
     ]);
     for (const key of list.keys) key.balance = tightestBudget(key, report?.budgets ?? []);
-    return { list, app };
+    return { list, app, lacksBalances: !report && list.keys.length > 0 };
   },
 
-  render({ list, app }, { params }) {
+  render({ list, app, lacksBalances }, { params }) {
     const create = button({
       label: "Create key",
       icon: "plus-lg",
@@ -196,7 +197,7 @@ export default {
     const subtitle = `Keys identify the callers of ${params.app ? "this app" : "your apps"}.`;
     return page(
       { title: "API keys", subtitle, actions: create },
-      html`${callersNotice(app)}${keys}`,
+      html`${callersNotice(app)}${lacksBalances ? notice("info", NO_BALANCES) : nothing}${keys}`,
     );
   },
 };

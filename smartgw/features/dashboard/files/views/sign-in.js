@@ -8,6 +8,8 @@ import { button, cli, field, formValues, html, loadStyles, nothing, notice } fro
 loadStyles(new URL("./sign-in.css", import.meta.url));
 
 const INVALID_TOKEN = "This token is not valid, or has expired.";
+const METHODS_UNAVAILABLE = "The other ways to sign in could not be loaded. Reload to try again.";
+const TEMPORARY_STATUSES = [0, 429, 502, 503, 504];
 const API_KEY = /^sgw_(?!servicetoken_)/;
 const PRINTABLE = /^[!-~]+$/;
 
@@ -96,12 +98,17 @@ export default {
   async load() {
     if (isReturning()) await attempt(async () => setToken(await finishSignIn()));
     // A remote gateway lacks this operation, and the token form works without it.
-    return get("sign-in").catch(() => ({ provider: null, links: true }));
+    return get("sign-in").catch(({ status }) => ({
+      provider: null,
+      links: true,
+      hasFailed: TEMPORARY_STATUSES.includes(status),
+    }));
   },
 
-  render: ({ provider, links }) => html`
+  render: ({ provider, links, hasFailed }) => html`
     <h1>Sign in</h1>
     ${message()}
+    ${hasFailed ? notice("warning", METHODS_UNAVAILABLE) : nothing}
     ${provider ? singleSignOn(provider) : nothing}
     ${tokenForm(!provider)}
     ${help(links)}

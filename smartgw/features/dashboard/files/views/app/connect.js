@@ -21,7 +21,7 @@ import { inlineMarkdown, loadHelp } from "../shared/help.js";
 import { statusNotice } from "../shared/problems.js";
 import { unregisteredApp } from "../shared/unregistered.js";
 import { createJoinToken, invitations, joinTokensCard } from "./join-tokens.js";
-import { policyOptions } from "./people.js";
+import { POLICIES_UNAVAILABLE, policyOptions } from "./people.js";
 
 /** @import { Help } from "../shared/help.js" */
 /** @import { App, Host } from "../shared/types.js" */
@@ -75,12 +75,13 @@ function cliEquivalent(appId) {
 
 /**
  * @param {{app_id: string, tenant?: string | null, policy?: string | null} | null} app
- * @param {{value: string, label: string}[]} policies
+ * @param {{value: string, label: string}[] | undefined} policies
  */
 function policyField(app, policies) {
   if (!app) return nothing;
   if (app.policy) return html`<p>Policy <code>${app.policy}</code> guards this app.</p>`;
-  if (!policies.length || !can("write")) return nothing;
+  if (policies?.length === 0 || !can("write")) return nothing;
+  if (!policies) return notice("warning", POLICIES_UNAVAILABLE);
   return field({
     name: "policy",
     label: "Policy",

@@ -5,7 +5,7 @@ import { namesOf } from "../../ui/index.js";
 import { callerArgument } from "../keys/dialogs.js";
 import { DEFAULT_TENANT, optional } from "../shared/common.js";
 import { editSettings } from "../shared/settings-form.js";
-import { policyOptions } from "./people.js";
+import { POLICIES_UNAVAILABLE, policyOptions } from "./people.js";
 
 const LIMIT = { type: "number", min: 1, placeholder: "Default" };
 const LIST = { type: "textarea", placeholder: "None" };
@@ -149,7 +149,8 @@ async function lockedSettings(app) {
 export async function editApp(app) {
   const resource = path`apps/${app.app_id}`;
   const [locked, policies] = await Promise.all([lockedSettings(app), policyOptions(app)]);
-  const options = [{ value: "", label: "None" }, ...policies];
+  const options = [{ value: "", label: "None" }, ...(policies ?? [])];
+  const select = policies ? { options } : { options, help: POLICIES_UNAVAILABLE };
   /** @param {any} record Without an option for its policy, saving would detach the policy. */
   const offerPolicyOf = ({ policy }) => {
     if (policy && !options.some(({ value }) => value === policy)) {
@@ -160,7 +161,7 @@ export async function editApp(app) {
   const editable = APP_SETTINGS.filter(({ name }) => !locked.includes(name));
   editSettings({
     title: `Settings of ${app.app_id}`,
-    settings: editable.map((item) => (item.name === "policy" ? { ...item, options } : item)),
+    settings: editable.map((item) => (item.name === "policy" ? { ...item, ...select } : item)),
     record: app,
     words: ["apps", "set", app.app_id],
     async reload() {

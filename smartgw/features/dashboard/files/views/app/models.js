@@ -14,7 +14,7 @@ import {
   table,
   time,
 } from "../../ui/index.js";
-import { appLink, meter, optional } from "../shared/common.js";
+import { appLink, meter, optional, UNAVAILABLE } from "../shared/common.js";
 
 /** @import { Column } from "../../ui/table.js" */
 
@@ -80,9 +80,11 @@ const DEPLOYMENT_COLUMNS = [
 
 /**
  * @param {string} appId
- * @param {{models: {deployments: object[]}[], found: number, total: number, next_cursor: string | null}} page
+ * @param {{models: {deployments: object[]}[], found: number, total: number, next_cursor: string | null} | null} page
  */
-export function modelsCard(appId, { models, found, total, next_cursor: nextCursor }) {
+export function modelsCard(appId, page) {
+  if (!page) return card({ title: "Models" }, html`<p class="mb-0">${UNAVAILABLE}</p>`);
+  const { models, found, total, next_cursor: nextCursor } = page;
   const rows = models.flatMap((model) =>
     model.deployments.length
       ? model.deployments.map((deployment) => ({ model, ...deployment }))

@@ -37,9 +37,10 @@ function clusterName(cluster) {
 /**
  * @param {any} app
  * @param {string | null} owner The effective owner.
- * @param {string[]} clusters The clusters that can own apps.
+ * @param {string[] | null} candidates The clusters that can own apps, or null if they are unknown.
  */
-export function ownerCard(app, owner, clusters) {
+export function ownerCard(app, owner, candidates) {
+  const clusters = candidates ?? [];
   const targets = [...clusters, ANY_CLUSTER].filter((cluster) => cluster !== owner);
   const isStranded = app.owner && ![...clusters, ANY_CLUSTER].includes(app.owner);
   const canMove = clusters.length > (isStranded ? 0 : 1) && !app.moving_to;
@@ -53,9 +54,9 @@ export function ownerCard(app, owner, clusters) {
   return card(
     { title: "Owner cluster", actions },
     html`<div class="stack">
-      <p class="text-body-secondary mb-0">${help}</p>
+      <p class="text-body-secondary mb-0">${candidates ? help : "The clusters could not be loaded, so no move is offered."}</p>
       ${details([
-        ["Owner", owner ? clusterName(owner) : "This cluster"],
+        ["Owner", owner ? clusterName(owner) : candidates ? "This cluster" : "Unknown"],
         ["Placement", app.owner ? "Pinned" : "Automatic"],
       ])}
       ${app.moving_to ? unfinishedMove(app) : nothing}

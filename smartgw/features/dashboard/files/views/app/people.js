@@ -13,11 +13,12 @@ import {
   nothing,
   table,
 } from "../../ui/index.js";
-import { DEFAULT_TENANT, optional } from "../shared/common.js";
+import { DEFAULT_TENANT, optional, UNAVAILABLE } from "../shared/common.js";
 
 /** @typedef {Record<string, string>} Users The password hashes, by username. */
 /** @typedef {{name: string, tenant: string, etag: string, plugins: any[], used_by: string[]}} Policy */
 
+export const POLICIES_UNAVAILABLE = "The policies could not be loaded, so none is offered.";
 const MAX_POLICY_NAME = 63;
 const MAX_NAMED_PEOPLE = 3;
 const HOUR = 3600;
@@ -113,12 +114,14 @@ function peopleOf(policy) {
 
 /**
  * Returns the policies of an app's tenant as options of a select, with the people that each admits.
+ * Returns undefined if they could not be loaded.
  * @param {{tenant?: string | null}} app
  */
 export async function policyOptions({ tenant }) {
-  /** @type {Policy[]} */
-  const policies = (await optional(getAll("policies", { tenant: tenant ?? DEFAULT_TENANT }))) ?? [];
-  return policies.map((policy) => {
+  if (!hasAllApps()) return [];
+  /** @type {Policy[] | null} */
+  const policies = await optional(getAll("policies", { tenant: tenant ?? DEFAULT_TENANT }));
+  return policies?.map((policy) => {
     const people = peopleOf(policy);
     return { value: policy.name, label: policy.name + (people && ` (admits ${people})`) };
   });
@@ -296,6 +299,8 @@ export function peopleCard(app, policy) {
     const actions = button({ label: "Require a password", right: "write", unavailable, onClick });
     return card({ title: "People", actions }, html`<p class="mb-0">Anyone can open this app.</p>`);
   }
+  if (app.policy && !policy && hasAllApps())
+    return card({ title: "People" }, html`<p class="mb-0">${UNAVAILABLE}</p>`);
   /** @type {Users | undefined} */
   const users = policy && entryWithUsers(policy)?.sign_in.users;
   if (!policy || !users) return nothing;

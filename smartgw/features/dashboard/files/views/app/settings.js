@@ -53,14 +53,15 @@ export default {
 };
 
 /**
- * Returns the clusters that can own apps, or none without a cluster directory.
- * @returns {Promise<string[]>}
+ * Returns the clusters that can own apps, none without a cluster directory, or null if it fails.
+ * @returns {Promise<string[] | null>}
  */
 async function ownerCandidates() {
   // The app can be suspended even while the directory is unavailable.
-  const directory = await get("discovery/clusters").catch(() => ({ clusters: [] }));
+  const directory = await getOrNull("discovery/clusters").catch(() => undefined);
+  if (directory === undefined) return null;
   /** @type {{id: string, state: string}[]} */
-  const clusters = directory.clusters;
+  const clusters = directory?.clusters ?? [];
   return clusters.filter(({ state }) => state !== "gone").map(({ id }) => id);
 }
 
