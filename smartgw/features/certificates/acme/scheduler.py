@@ -164,6 +164,7 @@ class OrderScheduler:
     Attributes:
         overview: The number of certificates in each state.
         on_change: Callbacks that get each hostname of a certificate whose status may have changed.
+        knows_all: Whether the inventory has been filled from the bucket and from all apps.
     """
 
     def __init__(
@@ -177,6 +178,7 @@ class OrderScheduler:
         serve: Callable[[Mapping[str, PendingOrder | None]], None],
     ) -> None:
         self.overview = CertificateOverview()
+        self.knows_all = False
         self.on_change: list[Callable[[str], None]] = []
         self._settings = settings
         self._inventory = inventory
@@ -189,7 +191,6 @@ class OrderScheduler:
         self._backlog = Backlog(
             self._wake.set, ANNOUNCE_DELAY_SECONDS if inventory.bucket.position[1] else 0.0
         )
-        self._has_caught_up = False
         self._pending: dict[str, PendingOrder] = {}
         self._tenant_uploads: set[str] = set()
         self._notified: dict[str, object] = {}
@@ -205,11 +206,6 @@ class OrderScheduler:
     def is_planning(self) -> bool:
         """Whether the inventory may still lack the certificates for recent changes."""
         return bool(self._backlog)
-
-    @property
-    def knows_all(self) -> bool:
-        """Whether the inventory has every certificate that is stored or needed."""
-        return self._has_caught_up and not self.is_planning
 
     def start(self) -> None:
         """Start ordering certificates."""
@@ -244,6 +240,7 @@ class OrderScheduler:
         if without_wildcard != inventory.tenants.without_wildcard:
             inventory.tenants.without_wildcard = without_wildcard
             self._backlog.add(self._apply_app, inventory.state().index(APP_IDS))
+            self.knows_all &= not self._backlog
         sites = own_sites(
             settings.base_domains,
             settings.hostnames,
@@ -431,6 +428,7 @@ class OrderScheduler:
 
     async def _run(self) -> None:
         bucket = self._inventory.bucket
+        caught_up = False
         previous = time.time()
         while True:
             self._wake.clear()
@@ -442,8 +440,9 @@ class OrderScheduler:
             wait = RECHECK_SECONDS
             # Wait only for the initial backlog. Otherwise, a tenant could block all orders by
             # writing continuously.
-            self._has_caught_up |= bucket.loaded and not self._backlog
-            current = self._has_caught_up and bucket.loaded and not bucket.fault
+            self.knows_all |= bucket.loaded and not self._backlog
+            caught_up = caught_up or self.knows_all
+            current = caught_up and bucket.loaded and not bucket.fault
             if current and now >= self._runner.last_pause(PLATFORM).until:
                 self._register_accounts()
                 self._start_due(now)

@@ -113,6 +113,12 @@ class StatusPeriods:
         if (outage := self.undecided.pop(subject, None)) is not None:
             self._changed[_Tracked(outage, is_provisional=False, is_stored=True)] = None
 
+    def stop(self, now: float) -> None:
+        """End the undecided periods from long ago, which the next process would extend to now."""
+        for subject, outage in list(self.undecided.items()):
+            if outage.end is not None and now > outage.end + _RESUME_SECONDS:
+                self.end_undecided(subject)
+
     def is_down(self, app_id: str) -> bool:
         return "" in self._ongoing.get(app_id, ())
 

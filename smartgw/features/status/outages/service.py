@@ -15,7 +15,7 @@ from typing import Final
 from smartgw.base import slices
 from smartgw.control.context import Context
 from smartgw.control.live_status import Status, Transition
-from smartgw.features.apps.queries import REASSIGNED
+from smartgw.features.apps.queries import REASSIGNED, get_app
 from smartgw.features.apps.records import App, app_key
 from smartgw.features.status.outages import evidence
 from smartgw.features.status.outages.downtime import (
@@ -150,7 +150,8 @@ class OutageRecording:
         """Return this gateway's records, or None if it cannot read them now."""
         if self._periods is None:
             return None
-        if self._context.shared.known:
+        # With the saved state, or before the hosts are back, an outage would seem to continue.
+        if self._context.readiness.complete:
             self._evaluate(self._periods, selection)
         try:
             async with asyncio.timeout(_READ_SECONDS):
@@ -166,15 +167,20 @@ class OutageRecording:
         """Bring a selection's periods up to date, which the first pass over all apps may delay."""
         context = self._context
         statuses = context.extensions.statuses
+        for subject, outage in list(periods.undecided.items()):
+            if context.apps.tenant(outage.app_id) != outage.tenant:
+                periods.end_undecided(subject)
         undecided = (key for key, item in periods.undecided.items() if _concerns(selection, item))
         apps = ((app_id, "") for app_id in _named_apps(selection, context.state))
-        for app_id, hostname in list(islice(chain(undecided, apps), _MAX_EVALUATED)):
+        for subject in list(islice(chain(undecided, apps), _MAX_EVALUATED)):
             # A status that has changed arrives in `on_transition`.
-            is_gone = context.apps.tenant(app_id) is None
-            if is_gone or (hostname and statuses.hostname(hostname, app_id) is None):
-                periods.end_undecided((app_id, hostname))
-            elif not hostname:
+            app_id, hostname = subject
+            if not hostname:
                 statuses.app(app_id)
+            elif statuses.hostname(hostname, app_id) is None:
+                periods.end_undecided(subject)
+            if subject in periods.undecided:  # so that the next query gets to the others
+                periods.undecided[subject] = periods.undecided.pop(subject)
         self._add(*periods.changes(time.time(), self._counter.failed_at))
 
     async def _store_latest(self) -> None:
@@ -500,6 +506,8 @@ class OutageRecording:
         context = self._context
         await context.monitor.flush()
         context.monitor.flush_events(time.time())
+        assert self._periods is not None
+        self._periods.stop(time.time())
         await self._check(is_last=True)
         failures = context.monitor.requests.newest_failures(evidence.MAX_REQUESTS)
         self._batch = replace(
@@ -514,14 +522,20 @@ class OutageRecording:
 
 
 def _concerns(selection: Selection, outage: Outage) -> bool:
-    is_own = selection.tenants is None or outage.tenant in selection.tenants
-    return is_own and selection.app_id in ("", outage.app_id)
+    if selection.tenants is not None and outage.tenant not in selection.tenants:
+        return False
+    if selection.apps is not None and outage.app_id not in selection.apps:
+        return False
+    if selection.hostnames and outage.name:
+        return outage.name in selection.hostnames
+    return selection.app_id == outage.app_id or not (selection.app_id or selection.hostnames)
 
 
 def _named_apps(selection: Selection, state: ConfigState) -> Iterator[str]:
-    """Yield the selected app, or the apps of the selected tenants."""
-    if selection.app_id:
-        yield selection.app_id
+    """Yield the selected apps that exist, unless all tenants are selected."""
+    names = (selection.app_id,) if selection.app_id else selection.apps
+    if names is not None:
+        yield from (name for name in names if get_app(state, name) is not None)
         return
     for tenant in selection.tenants or ():
         yield from (app.app_id for app in state.find(App, BY_TENANT, tenant))

@@ -352,7 +352,7 @@ async def test_a_failed_read_does_not_look_like_nothing_to_choose(chromium: Chro
             "certificates": "Some certificates may be missing",
             "apps/shop": "Some certificates may be missing",
             "apps/shop/domains": "Some certificates may be missing",
-            "apps/guarded/settings": "This could not be loaded",
+            "apps/guarded/settings": "Policy office could not be loaded",
         }
         async with open_dashboard(chromium, platform.gateway) as dashboard:
             for route, text in expected.items():
@@ -371,7 +371,6 @@ async def test_a_failed_read_does_not_look_like_nothing_to_choose(chromium: Chro
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(300)
 async def test_the_choices_in_an_outage_are_a_list_with_a_link_and_a_command(
     chromium: Chromium, tmp_path: Path
 ) -> None:
@@ -385,7 +384,7 @@ async def test_the_choices_in_an_outage_are_a_list_with_a_link_and_a_command(
             await dashboard.wait_text("Overview", "h1")
             lost.stop(signal.SIGKILL)
             await dashboard.wait_text("smartgw gateways remove b", ".problem li code", timeout=90)
-            assert "Either wait for b to return" in await dashboard.text(".problem li")
-            assert "docs/" not in await dashboard.text(".problem")
+            await dashboard.wait_text("Either wait for b to return", ".problem:has(li code) li")
+            assert "docs/" not in await dashboard.text(".problems")
             await dashboard.click("the runbook")
             await dashboard.wait_text("Too few machines are connected", ".prose")

@@ -19,7 +19,7 @@ from smartgw.settings.model import settings_model
 from smartgw.state import comparison, jetstream, watcher
 from smartgw_hosts import keyfile
 from smartgw_hosts.nats_client.client import NatsClient
-from tests.support.in_process.gateway import BASE_DOMAIN, gateway_with_https, in_process_gateway
+from tests.support.in_process.gateway import BASE_DOMAIN, in_process_gateway
 from tests.support.in_process.workers import TaskLauncher
 from tests.support.processes.servers import Nats, free_port
 from tests.support.state.state_stores import until
@@ -157,17 +157,19 @@ async def test_a_restart_reads_the_bucket_only_if_the_copy_differs(
 
 async def test_a_list_says_whether_certificates_may_be_missing(tmp_path, capsys):
     name, line = "www.example.org", "GET certificates?sort=not_after&app=shop"
-    async with gateway_with_https(tmp_path) as gateway:
-        scheduler = certificates_of(gateway.core).service.scheduler
-        await until(lambda: scheduler.knows_all)
+    keyfile.load_or_generate(tmp_path / "encryption.seed")
+    machine = {"listen": listeners(), "encryption": {"key_file": str(tmp_path / "encryption.seed")}}
+    async with in_process_gateway({"domains.probe": False}, **machine) as gateway:
+        await gateway.ok("PUT apps/shop", {"hostnames": [name]})
         with startup.starting():
-            await gateway.ok("PUT apps/shop", {"hostnames": [name]})
+            await gateway.set({"acme.directories": ["local"]})
+            await until(lambda: certificates_of(gateway.core).service)
             listed = await gateway.ok(line)
             assert (listed["certificates"], listed["complete"]) == ([], False)
             assert (await gateway.ok("GET certificates?renew=false"))["complete"]
             assert await gateway.run("certs") == 0
             assert "may be missing" in capsys.readouterr().out
-        await until(lambda: scheduler.knows_all)
+        await until(lambda: certificates_of(gateway.core).service.scheduler.knows_all)
         listed = await gateway.ok(line)
         assert [row["name"] for row in listed["certificates"]] == [name]
         assert listed["complete"]

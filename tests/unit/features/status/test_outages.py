@@ -136,6 +136,12 @@ def test_an_interrupted_period_whose_subject_never_gets_a_status_ends_at_last() 
     assert story.stays(LIVE, 400).summary == [(500, 900, "no_hosts")]
 
 
+def test_a_second_stop_does_not_extend_an_undecided_period_over_a_long_first_one() -> None:
+    story = Story(outage(100, 200, "old"), outage(500, 990, "recent"))
+    story.periods.stop(story.now)
+    assert story.stays(LIVE, 1).summary == [(100, 200, "no_hosts")]
+
+
 def test_an_app_that_works_is_not_counted() -> None:
     counter = IntervalCounter()
     counter.add("shop", "acme", Outcomes(failed={APP_ERROR: RequestGroup(1)}), 0)

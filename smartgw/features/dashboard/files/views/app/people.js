@@ -13,7 +13,7 @@ import {
   nothing,
   table,
 } from "../../ui/index.js";
-import { DEFAULT_TENANT, optional, UNAVAILABLE } from "../shared/common.js";
+import { DEFAULT_TENANT, optional } from "../shared/common.js";
 
 /** @typedef {Record<string, string>} Users The password hashes, by username. */
 /** @typedef {{name: string, tenant: string, etag: string, plugins: any[], used_by: string[]}} Policy */
@@ -299,8 +299,10 @@ export function peopleCard(app, policy) {
     const actions = button({ label: "Require a password", right: "write", unavailable, onClick });
     return card({ title: "People", actions }, html`<p class="mb-0">Anyone can open this app.</p>`);
   }
-  if (app.policy && !policy && hasAllApps())
-    return card({ title: "People" }, html`<p class="mb-0">${UNAVAILABLE}</p>`);
+  if (app.policy && !policy && hasAllApps()) {
+    const text = `Policy ${app.policy} could not be loaded, or does not exist.`;
+    return card({ title: "People" }, html`<p class="mb-0">${text}</p>`);
+  }
   /** @type {Users | undefined} */
   const users = policy && entryWithUsers(policy)?.sign_in.users;
   if (!policy || !users) return nothing;
