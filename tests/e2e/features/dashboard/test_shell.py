@@ -366,6 +366,9 @@ async def test_a_failed_read_does_not_look_like_nothing_to_choose(chromium: Chro
             await dashboard.wait_text("The policies could not be loaded", "dialog[open]")
             assert await dashboard.value("Policy") == "office"
             await dashboard.click("Cancel")
+            # Signing out reloads the page.
+            add_script = "Page.addScriptToEvaluateOnNewDocument"
+            await dashboard.page.command(add_script, source=FAIL_CHOICES)
             await dashboard.click("Sign out")
             await dashboard.wait_text("The other ways to sign in could not be loaded")
 

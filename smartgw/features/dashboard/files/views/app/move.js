@@ -41,6 +41,7 @@ function clusterName(cluster) {
  */
 export function ownerCard(app, owner, candidates) {
   const clusters = candidates ?? [];
+  const withoutOwner = candidates ? "This cluster" : "Unknown";
   const targets = [...clusters, ANY_CLUSTER].filter((cluster) => cluster !== owner);
   const isStranded = app.owner && ![...clusters, ANY_CLUSTER].includes(app.owner);
   const canMove = clusters.length > (isStranded ? 0 : 1) && !app.moving_to;
@@ -56,7 +57,7 @@ export function ownerCard(app, owner, candidates) {
     html`<div class="stack">
       <p class="text-body-secondary mb-0">${candidates ? help : "The clusters could not be loaded, so no move is offered."}</p>
       ${details([
-        ["Owner", owner ? clusterName(owner) : candidates ? "This cluster" : "Unknown"],
+        ["Owner", owner ? clusterName(owner) : withoutOwner],
         ["Placement", app.owner ? "Pinned" : "Automatic"],
       ])}
       ${app.moving_to ? unfinishedMove(app) : nothing}
