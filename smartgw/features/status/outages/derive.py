@@ -25,6 +25,7 @@ from smartgw.features.status.outages.records import (
     Requests,
     Verdict,
 )
+from smartgw.features.status.outages.witnesses import witnessed
 from smartgw.telemetry.app_outcomes import ABANDONED, APP_ERROR
 
 QUIET_SECONDS: Final = 1_200.0
@@ -108,13 +109,15 @@ def derive(
     periods = defaultdict[tuple[str, str, str], list[_Seen[Outage]]](list)
     intervals = defaultdict[tuple[str, str, str], list[_Seen[Interval]]](list)
     downtimes = []
+    for gateway, outage in witnessed(histories, now):
+        periods[outage.app_id, outage.name, outage.tenant].append(_Seen(gateway, outage))
     for gateway, history in histories.items():
         for interval in history.intervals:
             intervals[interval.app_id, "", interval.tenant].append(_Seen(gateway, interval))
         for outage in history.outages:
             if outage.app_id:
-                periods[outage.app_id, outage.name, outage.tenant].append(_Seen(gateway, outage))
-            elif outage.name == gateway or not _knows_better(histories.get(outage.name), outage):
+                continue
+            if outage.name == gateway or not _knows_better(histories.get(outage.name), outage):
                 downtimes.append(_Seen(outage.name, outage))
     found = [
         _describe(run, now)

@@ -150,9 +150,12 @@ class OutageRecording:
         """Return this gateway's records, or None if it cannot read them now."""
         if self._periods is None:
             return None
+        if self._context.shared.loaded:
+            self._end_removed(self._periods)
         # With the saved state, or before the hosts are back, an outage would seem to continue.
         if self._context.readiness.complete:
             self._evaluate(self._periods, selection)
+        self._add(*self._periods.changes(time.time(), self._counter.failed_at))
         try:
             async with asyncio.timeout(_READ_SECONDS):
                 await self._store_latest()
@@ -163,13 +166,15 @@ class OutageRecording:
         outages = list(map(self._latest_downtime, history.outages))
         return history.model_copy(update={"outages": outages})
 
+    def _end_removed(self, periods: StatusPeriods) -> None:
+        for subject, outage in list(periods.undecided.items()):
+            if self._context.apps.tenant(outage.app_id) != outage.tenant:
+                periods.end_undecided(subject)
+
     def _evaluate(self, periods: StatusPeriods, selection: Selection) -> None:
         """Bring a selection's periods up to date, which the first pass over all apps may delay."""
         context = self._context
         statuses = context.extensions.statuses
-        for subject, outage in list(periods.undecided.items()):
-            if context.apps.tenant(outage.app_id) != outage.tenant:
-                periods.end_undecided(subject)
         undecided = (key for key, item in periods.undecided.items() if _concerns(selection, item))
         apps = ((app_id, "") for app_id in _named_apps(selection, context.state))
         for subject in list(islice(chain(undecided, apps), _MAX_EVALUATED)):
@@ -181,7 +186,6 @@ class OutageRecording:
                 periods.end_undecided(subject)
             if subject in periods.undecided:  # so that the next query gets to the others
                 periods.undecided[subject] = periods.undecided.pop(subject)
-        self._add(*periods.changes(time.time(), self._counter.failed_at))
 
     async def _store_latest(self) -> None:
         """Store the counts, and the end of the downtime before a start, ahead of their time."""

@@ -123,6 +123,47 @@ def test_hosts_that_reconnect_after_a_restart_cause_no_period() -> None:
     assert story.summary == [(1000, None, "no_hosts")]
 
 
+def away(gateway, start, end):
+    return downtime(gateway, "gateway_crashed", start, end)
+
+
+@pytest.mark.parametrize(
+    ("at_a", "at_b", "expected"),
+    [
+        pytest.param([outage(100, 250)], [outage(101, 915)], [(100, 250)], id="recovered"),
+        pytest.param([outage(100, 250)], [outage(101, None)], [(100, 250)], id="not evaluated"),
+        pytest.param([outage(100, None)], [outage(101, None)], [(100, None)], id="continued"),
+        pytest.param(
+            [outage(100, 250)],
+            [outage(101, 250), outage(905, 920)],
+            [(905, 920), (100, 250)],
+            id="new after the return",
+        ),
+        pytest.param(
+            [outage(100, 915), away("a", 201, 899)],
+            [outage(101, 915)],
+            [(100, 915)],
+            id="both were down",
+        ),
+        pytest.param(
+            [outage(100, 600), away("a", 201, 500)],
+            [outage(101, 915)],
+            [(100, 600)],
+            id="the other returned first",
+        ),
+    ],
+)
+def test_a_gateway_that_ran_knows_better_than_one_that_was_down(at_a, at_b, expected):
+    histories = {"a": history(*at_a), "b": history(*at_b, away("b", 200, 900))}
+    found = [item.outage for item in derive(histories, 925) if item.outage.app_id]
+    assert [(item.start, item.end) for item in found] == expected
+
+
+def test_the_only_gateway_keeps_a_period_whole_across_its_downtime():
+    found = derive({"b": history(outage(100, 915), away("b", 200, 900))}, 925)
+    assert [item.outage for item in found if item.outage.app_id] == [outage(100, 915)]
+
+
 def test_a_period_continues_across_a_restart() -> None:
     story = Story(outage(500, 900, failed=7)).stays(status("no_hosts", "pending"), 5)
     assert list(story.stays(LIVE, 5).stored.values()) == [outage(500, 1005, failed=7)]
