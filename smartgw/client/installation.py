@@ -12,7 +12,15 @@ from smartgw.telemetry.installation_health import by_cluster
 if TYPE_CHECKING:
     from smartgw.client.api_types import Gateway, GatewayList, ListedProblem, RedisUse
 
-CLUSTER_COLUMNS = ("CLUSTER", "STATE", "GATEWAYS", "HOSTS", "APPS", "REQUESTS", "5XX")
+CLUSTER_COLUMNS = (
+    "CLUSTER",
+    "STATE",
+    "GATEWAYS",
+    "HOSTS",
+    "HOSTED APPS",
+    "REQUESTS SINCE START",
+    "5XX",
+)
 GATEWAY_COLUMNS = ("GATEWAY", "STATE", "LAST SEEN", "RELEASE", "REDIS")
 PATH = "/api/v3/gateways"
 

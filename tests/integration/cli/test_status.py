@@ -104,7 +104,7 @@ async def test_the_table_shows_problems_clusters_and_details(
         "",
     ]
     assert [" ".join(line.split()) for line in lines[5:11]] == [
-        "CLUSTER STATE GATEWAYS HOSTS APPS REQUESTS 5XX",
+        "CLUSTER STATE GATEWAYS HOSTS HOSTED APPS REQUESTS SINCE START 5XX",
         "east alone 1 of 1 ready 1501 of 1502 healthy 1 12 0",
         "",
         "GATEWAY STATE LAST SEEN RELEASE REDIS",

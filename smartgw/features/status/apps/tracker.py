@@ -372,7 +372,8 @@ class AppStatuses:
 
     async def _update_urgent(self) -> None:
         await self._read_upstreams()
-        async for app_id in slices.sliced(list(self._urgent)):
+        self._outcomes.refresh(time.monotonic())
+        async for app_id in slices.sliced({*self._urgent, *self._failing, *self._outcomes.failing}):
             self._update(app_id)
 
     def _find_lost_apps(self) -> None:

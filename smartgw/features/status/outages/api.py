@@ -91,7 +91,7 @@ class ListedOutage(Model):
     failed_requests: int | None = Field(
         examples=[93],
         description="The requests that got a server error or were abandoned, at all gateways. The "
-        "counts are null for a hostname or a gateway, because its requests do not arrive.",
+        "counts are null for a hostname or a gateway, because its requests do not reach an app.",
     )
     abandoned_requests: int | None = Field(
         examples=[4], description="Those of `failed_requests` whose clients gave up waiting."

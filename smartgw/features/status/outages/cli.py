@@ -82,6 +82,8 @@ def _lines(response: OutageList, params: Mapping[str, Any]) -> Iterator[str]:
         period = f"from {_shown(summary['since'])} to {_shown(summary['until'])} (UTC)"
         yield f"Availability {period}: {percent}%"
         yield f"Unavailable for {duration(summary['unavailable_seconds'])}, {_counts(summary)}."
+        if any(outage["scope"] == "hostname" for outage in response["outages"]):
+            yield "That leaves out the requests for a hostname while it was paused or down."
 
 
 def _counts(counts: ListedOutage | OutageSummary) -> str:

@@ -573,6 +573,18 @@ def test_the_lifetime_of_a_deleted_app_survives_a_restart_and_expires(store: Out
     assert not store.find(Selection(since=0, until=10)).running
 
 
+def test_the_summary_says_that_it_leaves_out_a_paused_domain() -> None:
+    paused = outage(100, 150, name=DOMAIN, reason="domain_paused")
+    (item,) = derive({"a": history(paused)}, 200)
+    period = dict.fromkeys(("since", "until"), "2027-01-10T09:40:15Z")
+    response: Any = {
+        "outages": [_describe(item, 200, with_gateways=False)],
+        "summary": {**period, "availability": 1, "unavailable_seconds": 0, "failed_requests": 0},
+        "recorded_since": None,
+    }
+    assert "leaves out the requests for a hostname" in [*_lines(response, {})][-1]
+
+
 def test_served_requests_are_shown_only_with_the_time_that_they_cover(store: OutageStore) -> None:
     put_intervals(store, [errors(100, 150, 90, served=7), calm(151, 200, 6)])
     found, selection = read(store), Selection(since=0, until=1e7)

@@ -298,6 +298,13 @@ function figures(summary) {
   ]);
 }
 
+/** @param {Outage[]} outages */
+function hostnameNote(outages) {
+  if (!outages.some(({ scope }) => scope === "hostname")) return nothing;
+  return html`<p class="text-muted">Requests for a hostname that is paused or down are not counted,
+    and don't affect the availability of its app.</p>`;
+}
+
 /** @param {Period} period */
 function periodPicker({ range, day }) {
   /** @param {Event} event */
@@ -340,7 +347,7 @@ export function outagesCard(history) {
       subtitle,
       actions: [zoomOut, periodPicker(selected ? { ...period, range: "" } : period)],
     },
-    html`${coverageNote(coverage)} ${figures(summary)}
+    html`${coverageNote(coverage)} ${figures(summary)} ${hostnameNote(history.outages)}
     ${timeline(history, selected ? zoomedTo(selected) : period)}
     ${rows.length ? table({ label: "Outages", columns: COLUMNS, rows }) : nothing}
     ${selected ? outageDetails(selected, history.failures) : nothing}`,
