@@ -188,6 +188,11 @@ class ReportTable:
         has_stopped = (now - at < SILENT_SECONDS for _, at in self._stopped.values())
         return any(is_late) or any(has_stopped)
 
+    def has_missing(self, now: float) -> bool:
+        """Return whether the report of a gateway on NATS is overdue, for however long."""
+        entries = (entry for entry in self._reports.values() if not entry.report.is_remote)
+        return any(now - entry.at >= LATE_SECONDS for entry in entries)
+
     def timely(self, now: float) -> Iterator[GatewayReport]:
         """Yield the reports that are not late, excluding those of remote gateways."""
         for entry in self._reports.values():

@@ -154,10 +154,16 @@ class HostsFeature(Feature):
             self.trust,
             prober=context.data_plane.local.pools,
             on_update=self.known.apply_announced,
-            degraded=context.nats.degraded,
+            degraded=self._may_miss_heartbeats,
             on_late_host=context.nats.check_soon,
         )
         self._cached = await self.state.load(context.data_plane.local.pools.dialer.hosts)
+
+    def _may_miss_heartbeats(self) -> bool:
+        # If the buckets' leader reaches two machines that have lost each other, only the missing
+        # reports show that. The heartbeats of the hosts at the other machine are lost as well.
+        context = self.context
+        return context.nats.degraded() or context.heartbeat.reports.has_missing(time.monotonic())
 
     async def start(self) -> None:
         assert self.known.discovery is not None, "not loaded"

@@ -104,6 +104,24 @@ def test_a_partitioned_server_fails_no_request(installation: Installation) -> No
     wait_until(lambda: not degraded_servers(gateway))
 
 
+def test_a_working_host_stays_while_another_gateway_is_not_heard() -> None:
+    """Both are missing if a partition separates this machine from the one that they use."""
+    with contextlib.ExitStack() as stack:
+        cluster = Cluster()
+        stack.callback(cluster.stop)
+        gateway, other = cluster.gateway(), cluster.gateway()
+        host = cluster.host()
+        wait_until(lambda: gateway.internal("/api/v3/gateways")[1].count(b'"ready"') >= 2)
+        other.kill()
+        wait_until(lambda: "gateway_not_reporting" in gateway.problems())
+        with Traffic(gateway, host.hostname) as traffic:
+            cluster.heartbeating.discard(host)
+            wait_until(lambda: silent_hosts(gateway) == 1)
+        assert set(traffic.results) == {200}
+        host.upstream.close()
+        wait_until(lambda: gateway.reason(host.host_id).startswith("verification"))
+
+
 def test_heartbeats_queued_during_a_freeze_are_not_clock_skew() -> None:
     skew = 4.0
     with contextlib.ExitStack() as stack:
