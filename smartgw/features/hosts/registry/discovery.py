@@ -8,7 +8,7 @@ publishes nothing. No message, verification or exception can stop its loops.
 - A lease is the time for which a host stays healthy without a heartbeat. Before the pool lets one
   expire, it requests a PING to confirm that NATS works.
 - A stall is a period in which this process did not run, and may have missed heartbeats.
-- NATS is degraded while one of its servers is unreachable or partitioned.
+- NATS is degraded while one of its servers may be unreachable or partitioned.
 - `claims` is the content of a host's message. It has a `description` unless the host is leaving.
 """
 
@@ -128,7 +128,7 @@ class Discovery:
 
     Args:
         on_update: called on the event loop with changed records and the ids of removed hosts.
-        degraded: returns whether a NATS server is unreachable or partitioned.
+        degraded: returns whether a NATS server may be unreachable or partitioned.
         on_late_host: called while a host's heartbeat is late, so that `degraded` can be brought up
             to date before the host's lease runs out.
         clock: returns monotonic seconds.

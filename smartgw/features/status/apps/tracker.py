@@ -375,6 +375,8 @@ class AppStatuses:
         self._outcomes.refresh(time.monotonic())
         async for app_id in slices.sliced({*self._urgent, *self._failing, *self._outcomes.failing}):
             self._update(app_id)
+        # However long that took, the other apps get their turn next.
+        self._upstreams_due = time.monotonic() + _REFRESH_SECONDS
 
     def _find_lost_apps(self) -> None:
         """Update `lost`, and then the advice for those apps if their target has changed."""

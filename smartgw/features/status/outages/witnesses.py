@@ -20,12 +20,17 @@ def witnessed(histories: Mapping[str, GatewayHistory], now: float) -> Iterator[t
             for absence in absences[gateway]
             for other, record in histories.items()
             if other != gateway
-            for part in _without(absence, [(-math.inf, record.recorded_since), *absences[other]])
+            for part in _without(absence, [(-math.inf, _first_seen(record)), *absences[other]])
         ]
         for period in history.outages:
             if period.app_id:
                 guesses = [part for left_at, part in covered if period.start <= left_at]
                 yield from ((gateway, part) for part in _parts(period, guesses, now))
+
+
+def _first_seen(history: GatewayHistory) -> float:
+    """Return when a gateway first saw the selected apps. It omits its earlier downtimes."""
+    return history.running[0][0] if history.running else math.inf
 
 
 def _absences(gateway: str, history: GatewayHistory) -> list[Span]:

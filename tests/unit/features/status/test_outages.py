@@ -155,8 +155,17 @@ def away(gateway, start, end):
 )
 def test_a_gateway_that_ran_knows_better_than_one_that_was_down(at_a, at_b, expected):
     histories = {"a": history(*at_a), "b": history(*at_b, away("b", 200, 900))}
+    for name, item in histories.items():
+        histories[name] = item.model_copy(update={"running": [(0, 925)]})
     found = [item.outage for item in derive(histories, 925) if item.outage.app_id]
     assert [(item.start, item.end) for item in found] == expected
+
+
+@pytest.mark.parametrize("running", [[], [(920, 925)]])
+def test_a_gateway_that_had_not_seen_the_app_yet_is_no_witness(running):
+    late = history().model_copy(update={"running": running})
+    found = derive({"a": late, "b": history(outage(100, 915), away("b", 200, 900))}, 925)
+    assert [item.outage for item in found if item.outage.app_id] == [outage(100, 915)]
 
 
 def test_the_only_gateway_keeps_a_period_whole_across_its_downtime():
